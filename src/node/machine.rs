@@ -129,7 +129,7 @@ pub(super) fn apply<M: StateMachine>(
     context: &mut Context<'_>,
 ) -> Result<M::Output> {
     let output = machine.apply(command, context);
-    context.check()?;
+    context.take_failure()?;
     into_node_result(output, "apply the command", context.index())
 }
 
@@ -161,7 +161,7 @@ pub(super) fn restore(
     context: &mut Context<'_>,
 ) -> Result<()> {
     let result = machine.restore(snapshot, context);
-    context.check()?;
+    context.take_failure()?;
     into_node_result(result, "restore the snapshot", context.index())
 }
 

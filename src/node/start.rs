@@ -82,7 +82,7 @@ impl<M: StateMachine> DurableNode<M> {
         members.voters.sort_unstable();
         let applier = Applier::new(machine, &storage)?;
         if let Some(families) = &applier.families {
-            ownership::record(families, &mut identity)?;
+            ownership::record_families(families, &mut identity)?;
         }
 
         let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
@@ -314,7 +314,7 @@ fn resume_machine<M: StateMachine>(
     identity: &mut Identity,
 ) -> Result<AppliedState<M>> {
     if let Some(families) = &applier.families {
-        ownership::record(families, identity)?;
+        ownership::record_families(families, identity)?;
     }
     applier.resume(storage, identity.has_data_in_store)?;
 

@@ -401,7 +401,10 @@ impl<M: StateMachine> AppliedState<M> {
 
     /// Raises the stored applied index to that of the machine, without a job or a postponement.
     pub(super) fn make_durable(&mut self) -> Result<()> {
-        if self.applier.record_applied(&self.storage, &self.members)? {
+        if self
+            .applier
+            .try_store_applied_index(&self.storage, &self.members)?
+        {
             return Ok(());
         }
 
@@ -493,7 +496,9 @@ impl<M: StateMachine> AppliedState<M> {
         self.bytes_at_space_check = 0;
 
         if self.may_snapshot() {
-            let is_raised = self.applier.record_applied(&self.storage, &self.members)?;
+            let is_raised = self
+                .applier
+                .try_store_applied_index(&self.storage, &self.members)?;
             if !is_raised {
                 // Only a snapshot can raise the index. If this compaction can do without that, the
                 // snapshot should not compete for disk space with one that is being sent.

@@ -127,6 +127,8 @@ impl<M: StateMachine> Applier<M> {
         machine::reload(&mut self.machine, &context)
     }
 
+    /// Replaces the machine's data by the stored snapshot, which must be at the stored applied
+    /// index.
     fn restore_data(&mut self, storage: &RaftMachineStorage) -> Result<()> {
         let storage = writing_handle(self.families.as_ref(), storage);
         let applied = storage.applied_index();
@@ -143,7 +145,7 @@ impl<M: StateMachine> Applier<M> {
             }
         };
 
-        // A restore does not report its rows to the cache.
+        // A restore does not update the cache of empty ranges, which would then hide its rows.
         self.empty_ranges.clear();
 
         // Pin the reader, so that the machine's scans see the data from before the restore, and
@@ -279,7 +281,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Raises the stored applied index to that of the data, so that a restart needs no earlier
     /// entry. Returns `false` if only a snapshot can do that.
-    pub(in crate::node) fn record_applied(
+    pub(in crate::node) fn try_store_applied_index(
         &mut self,
         storage: &RaftMachineStorage,
         members: &ConfState,
@@ -329,7 +331,8 @@ fn has_snapshot_at(storage: &RaftMachineStorage, index: u64) -> bool {
         .is_some_and(|stored| stored.index == index)
 }
 
-/// Returns the handle through which a machine with these families changes the store.
+/// Returns the handle through which a machine changes the store. The families of a `RowMachine`
+/// accept writes only through a handle of their own.
 fn writing_handle<'a>(
     families: Option<&'a OwnedFamilies>,
     storage: &'a RaftMachineStorage,

@@ -30,7 +30,9 @@ const LOG_PAUSE_TIMEOUTS: usize = 30;
 /// The requests and responses that wait for a message, by the id of its receiver.
 #[derive(Default)]
 pub(in crate::node) struct Outbox {
+    /// The id of each member to ask, and the index from which its checkpoints are needed.
     requests: Vec<(u64, u64)>,
+    /// The id of the leader that has asked, and the checkpoints for it.
     response: Option<(u64, Vec<Checkpoint>)>,
 }
 
@@ -66,6 +68,7 @@ struct Member {
 }
 
 impl Member {
+    /// Records that the member `id` differs in these entries, and returns the updated finding.
     fn record_difference(&mut self, id: u64, indexes: RangeInclusive<u64>) -> &Difference {
         self.unlogged.get_or_insert(indexes.clone());
 
@@ -78,6 +81,7 @@ impl Member {
         difference
     }
 
+    /// Logs a new difference, unless the last message about this member is too recent.
     fn log_if_due(&mut self, raft: &Raft<RaftMachineStorage>, id: u64) {
         if self.log_pause_ticks == 0
             && let Some(indexes) = self.unlogged.take()
@@ -103,6 +107,8 @@ pub(in crate::node) struct Comparison {
 }
 
 impl Comparison {
+    /// Forgets removed members, and logs due differences. A leader also prepares a request to each
+    /// member with which it has a further interval to compare.
     pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>, digests: &Digests) {
         self.members.retain(|id, _| raft.prs().get(*id).is_some());
         for (id, member) in &mut self.members {
@@ -117,7 +123,7 @@ impl Comparison {
 
         for (id, _) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let member = self.members.entry(*id).or_default();
-            if let Some(index) = digests.next_start(member.compared_index) {
+            if let Some(index) = digests.next_interval_start(member.compared_index) {
                 self.outbox.requests.push((*id, index));
             }
         }

@@ -9,7 +9,7 @@
 //! A restore is one call that may change all data, so its changes are written in parts.
 //!
 //! `put` and `delete` return no error. The context keeps the first failure instead, and the node
-//! collects it with [`Context::check`] after the machine has returned.
+//! collects it with [`Context::take_failure`] after the machine has returned.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -50,8 +50,11 @@ struct FamilyChanges {
 }
 
 impl FamilyChanges {
-    /// Prepares the write to a family that has no other writer. Replaces short ranges by deletions
-    /// of their keys, and updates the empty ranges. Returns the size of the new deletions.
+    /// Replaces each short deleted range by deletions of its keys, and returns the size of these.
+    /// Also updates the reader's cache of the ranges without rows, which scans skip.
+    ///
+    /// Both are safe only if the family has no other writer. Otherwise it has no such cache, and
+    /// the call does nothing.
     fn prepare(&mut self, reader: &DatabaseReader<'_>, family: &str) -> usize {
         let Some(empty_ranges) = reader.empty_ranges(family) else {
             return 0;
@@ -65,6 +68,7 @@ impl FamilyChanges {
             {
                 for key in keys {
                     added_bytes += CHANGE_OVERHEAD_BYTES + key.len();
+                    // Keep a value that was put after the deletion of the range.
                     self.values.entry(key).or_insert(None);
                 }
             } else {
@@ -72,7 +76,7 @@ impl FamilyChanges {
             }
         }
 
-        // The values are newer than the ranges.
+        // The deleted ranges are empty now, except for the keys that were put afterwards.
         let mut empty_ranges = empty_ranges.lock();
         for range in ranges {
             empty_ranges.insert(range);
@@ -146,9 +150,11 @@ impl Changes {
         is_deleted.then_some(None)
     }
 
+    /// Records a new value, or a deletion if `value` is `None`.
     fn insert(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) {
         self.bytes += CHANGE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
 
+        // Look the family up first, because `entry` would allocate its name for each change.
         if let Some(changes) = self.families.get_mut(family) {
             changes.values.insert(key, value);
         } else {
@@ -157,6 +163,7 @@ impl Changes {
         }
     }
 
+    /// Records the deletion of a range, and drops the earlier changes of its keys.
     fn delete_range(&mut self, family: &str, range: KeyRange) {
         self.bytes += RANGE_BYTES;
 
@@ -289,17 +296,21 @@ impl<'a> Context<'a> {
     /// - [`ErrorKind::Failed`]: a write has failed or was refused, and the node stops.
     /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store.
     pub fn stored(&self) -> Result<&'a DatabaseReader<'a>> {
-        let store = self.store()?;
+        self.write_earlier_changes(self.store()?);
 
+        // This second call of `store` reports a failure of the write above.
+        Ok(self.store()?.reader)
+    }
+
+    /// Writes the changes of the commands before the current one, together with their applied
+    /// index. An error is kept in `failure`.
+    fn write_earlier_changes(&self, store: StoreAccess<'_>) {
         let changes = self.earlier_changes.take();
         if changes.bytes > 0 {
             let batch = store.storage.batch().set_applied(self.index - 1);
             let result = changes.write(store, batch);
             self.failure.set(result.err());
         }
-
-        // This second call of `store` reports a failure of the write above.
-        Ok(self.store()?.reader)
     }
 
     /// Sets the value of a key.
@@ -327,6 +338,7 @@ impl<'a> Context<'a> {
 
     /// Returns the families that this call or an earlier one with this context has changed.
     pub(super) fn changed_families(&self) -> impl Iterator<Item = &str> {
+        // `move_to` empties the changes of a family, but leaves its name in the map.
         self.current_changes.families.keys().map(String::as_str)
     }
 
@@ -346,6 +358,7 @@ impl<'a> Context<'a> {
         digest
     }
 
+    /// Creates a context for a test, in which each access to the store fails.
     pub(super) fn without_store(index: u64) -> Self {
         Context {
             store: None,
@@ -379,17 +392,14 @@ impl<'a> Context<'a> {
         self.current_changes.move_to(self.earlier_changes.get_mut());
 
         if self.earlier_changes.get_mut().bytes >= WRITE_BYTES {
-            // `stored` writes the earlier changes. If that fails, prefer the original error from
-            // `check` to the one from `stored`, which only quotes it.
-            let result = self.stored();
-            self.check()?;
-            result?;
+            self.write_earlier_changes(self.store()?);
+            self.take_failure()?;
         }
         Ok(())
     }
 
     /// Returns and clears the error of a write that has failed or was refused during the last call.
-    pub(in crate::node) fn check(&self) -> Result<()> {
+    pub(in crate::node) fn take_failure(&self) -> Result<()> {
         match self.failure.take() {
             Some(error) => Err(error),
             None => Ok(()),
@@ -414,6 +424,7 @@ impl<'a> Context<'a> {
 
     /// Returns the access to the store, unless a write has failed or the context has no store.
     fn store(&self) -> Result<StoreAccess<'a>> {
+        // A `Cell` cannot lend its value, so take the failure out and put it back.
         if let Some(failure) = self.failure.take() {
             let cause = failure.to_string();
             self.failure.set(Some(failure));
@@ -432,6 +443,8 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Lets `add` record a change if this context allows changes. A restore writes a part as soon
+    /// as it is large enough.
     fn try_change(&mut self, add: impl FnOnce(&mut Changes)) -> Result<()> {
         let store = self.store()?;
         if self.write_mode == WriteMode::Refused {

@@ -74,7 +74,8 @@ impl Digests {
     /// Adds an applied entry with the digest of its changes, which is 0 if it has none.
     #[inline]
     pub(in crate::node) fn add(&mut self, index: u64, digest: u64) {
-        // A start or a restore has skipped entries.
+        // If a start or a restore has skipped entries, the sum lacks them, and the checkpoints have
+        // to begin again.
         if index != self.applied_index + 1 {
             self.sums.clear();
             self.advance(index - 1);
@@ -84,16 +85,19 @@ impl Digests {
         self.advance(index);
     }
 
+    /// Moves on to the entry at `index`, and keeps a checkpoint if an interval ends there.
     #[inline]
     fn advance(&mut self, index: u64) {
         self.applied_index = index;
 
-        // A group begins with a snapshot at index 1, and its first interval should be complete.
+        // The checkpoints are at 1, 17, 33 and so on. A group begins with a snapshot at index 1, so
+        // even its first commands are in a complete interval.
         if index % INTERVAL_LEN == 1 {
             self.keep_checkpoint();
         }
     }
 
+    /// Keeps the current sum as the newest checkpoint, and drops the oldest at the limit.
     fn keep_checkpoint(&mut self) {
         if self.sums.len() == KEPT_CHECKPOINTS {
             self.sums.pop_front();
@@ -104,10 +108,11 @@ impl Digests {
     }
 
     /// Returns the index of the first checkpoint from `index` on, if a whole interval follows it.
-    pub(super) fn next_start(&self, index: u64) -> Option<u64> {
+    pub(super) fn next_interval_start(&self, index: u64) -> Option<u64> {
         let start = index.max(self.first_index);
-        self.checkpoint(start.checked_add(INTERVAL_LEN)?)?;
-        Some(start)
+        let end = start.checked_add(INTERVAL_LEN)?;
+        let is_complete = self.checkpoint(end).is_some();
+        is_complete.then_some(start)
     }
 
     /// Returns the digest of the entries after the checkpoint `start`, through the one at `end`.
@@ -119,17 +124,23 @@ impl Digests {
 
     /// Returns evenly spread checkpoints from `index` to the last one, which fit in an envelope.
     pub(super) fn sample_from(&self, index: u64) -> Vec<Checkpoint> {
-        let Some(start) = self.next_start(index) else {
+        let Some(start) = self.next_interval_start(index) else {
             return Vec::new();
         };
 
+        // Divide the intervals into nearly equal parts. Their borders, including both ends, are one
+        // more than the parts.
         let intervals = (self.applied_index - start) / INTERVAL_LEN;
         let parts = intervals.min(SENT_CHECKPOINTS_MAX as u64 - 1);
         (0..=parts)
-            .filter_map(|part| self.checkpoint(start + part * intervals / parts * INTERVAL_LEN))
+            .filter_map(|part| {
+                let earlier_intervals = part * intervals / parts;
+                self.checkpoint(start + earlier_intervals * INTERVAL_LEN)
+            })
             .collect()
     }
 
+    /// Returns the checkpoint at exactly `index`, if this node has one.
     fn checkpoint(&self, index: u64) -> Option<Checkpoint> {
         let offset = index.checked_sub(self.first_index)?;
         if !offset.is_multiple_of(INTERVAL_LEN) {

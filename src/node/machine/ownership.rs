@@ -8,8 +8,12 @@ use crate::error::{Error, Result};
 use crate::node::membership::identity::{IDENTITY_RECORD, Identity};
 use crate::storage::rows::OwnedFamilies;
 
-/// Notes the families in `identity`, unless that would lose rows of this group or of another one.
-pub(in crate::node) fn record(families: &OwnedFamilies, identity: &mut Identity) -> Result<()> {
+/// Notes the families in `identity`. Refuses to leave out a former family that still has rows, or
+/// to add one of another group, because a restore would then lose rows.
+pub(in crate::node) fn record_families(
+    families: &OwnedFamilies,
+    identity: &mut Identity,
+) -> Result<()> {
     families.check_covers(&identity.row_families)?;
     check_stopped_owners(families, identity)?;
 
@@ -25,7 +29,8 @@ pub(in crate::node) fn check_upgrade(families: &OwnedFamilies, identity: &Identi
         return Ok(());
     }
 
-    // The advice to delete the rows must not be given for those of another group.
+    // Check the owners first. The error below advises the deletion of the rows, which would be
+    // wrong for those of another group.
     check_stopped_owners(families, identity)?;
 
     let group = families.storage().group_id();
@@ -68,6 +73,7 @@ fn check_stopped_owners(families: &OwnedFamilies, identity: &Identity) -> Result
     Ok(())
 }
 
+/// Returns the families that the machine did not have at its previous start.
 fn added_families<'a>(families: &'a OwnedFamilies, identity: &Identity) -> Vec<&'a String> {
     let is_added = |name: &&String| !identity.row_families.contains(name);
     families.names().iter().filter(is_added).collect()

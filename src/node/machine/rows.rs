@@ -147,12 +147,12 @@ impl<M: RowMachine> StateMachine for M {
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context<'_>) -> MachineResult<()> {
         let storage = context.storage()?;
         let owned = sorted_families(self);
-        let with_rows = codec::read_families(snapshot, &owned)?;
+        let nonempty_families = codec::read_families(snapshot, &owned)?;
 
         clear(storage, &owned)?;
 
         let mut totals = Totals::default();
-        for family in with_rows {
+        for family in nonempty_families {
             restore_family(storage, family, snapshot, &mut totals)?;
         }
         if Totals::read(snapshot)? != totals {
@@ -182,20 +182,21 @@ fn sorted_families(machine: &impl RowMachine) -> Vec<String> {
     families
 }
 
+/// Writes the rows of these families as a snapshot, which leaves out the empty families.
 fn write_rows(
     view: &DatabaseReader<'_>,
     families: &[String],
     out: &mut dyn Write,
 ) -> MachineResult<()> {
-    let mut with_rows = Vec::new();
+    let mut nonempty_families = Vec::new();
     for family in families {
         if view.scan(family, ..)?.next().is_some() {
-            with_rows.push(family.as_str());
+            nonempty_families.push(family.as_str());
         }
     }
 
-    let mut encoder = Encoder::begin(out, &with_rows)?;
-    for family in with_rows {
+    let mut encoder = Encoder::begin(out, &nonempty_families)?;
+    for family in nonempty_families {
         view.visit_rows(family, |key, value| {
             MachineResult::Ok(encoder.add_row(key, value)?)
         })?;
@@ -204,7 +205,8 @@ fn write_rows(
     Ok(encoder.finish()?)
 }
 
-/// Deletes all rows of these families, and frees their disk space unless there is plenty.
+/// Deletes all rows of these families. Also compacts them to free their disk space, unless there is
+/// plenty for the rows of the stored snapshot.
 pub(in crate::node) fn clear(storage: &RaftMachineStorage, families: &[String]) -> Result<()> {
     /// Even the tiniest rows take less than this multiple of their snapshot.
     const PLENTY_FACTOR: u64 = 16;
@@ -219,15 +221,12 @@ pub(in crate::node) fn clear(storage: &RaftMachineStorage, families: &[String]) 
         storage.group_id()
     );
 
-    // Entries count twice, for the WAL and an SST file.
+    // The store doubles the size of a write of entries, for the WAL and an SST file, so ask it for
+    // half of the space.
     let store = storage.store();
-    if store
-        .check_space(
-            BulkWrite::Entries,
-            PLENTY_FACTOR / 2 * storage.snapshot_bytes(),
-        )
-        .is_ok()
-    {
+    let half_of_plenty = PLENTY_FACTOR / 2 * storage.snapshot_bytes();
+    let space_check = store.check_space(BulkWrite::Entries, half_of_plenty);
+    if space_check.is_ok() {
         return Ok(());
     }
 
@@ -241,7 +240,8 @@ pub(in crate::node) fn clear(storage: &RaftMachineStorage, families: &[String]) 
     Ok(())
 }
 
-/// Writes the next family of a snapshot to the store, and adds its rows to `totals`.
+/// Writes the next family of a snapshot to the store in parts of about [`WRITE_BYTES`], and adds
+/// its rows to `totals`. An empty block ends the family.
 fn restore_family(
     storage: &RaftMachineStorage,
     family: &str,
@@ -297,33 +297,34 @@ pub(in crate::node) fn check_snapshot(
     let index = reader.reference().index;
     let data_bytes = reader.reference().data_bytes;
 
+    // Reading the header checks the version and the names of the families.
     read_snapshot(open()?, |input| {
         let result = codec::read_families(input, families.names());
         into_node_result(result.map(drop).map_err(Into::into), OP, index)
     })?;
 
-    let end = reader.read_range(data_bytes.saturating_sub(Totals::LEN), Totals::LEN)?;
-    let totals = into_node_result(
-        Totals::read(&mut end.as_slice()).map_err(Into::into),
-        OP,
-        index,
-    )?;
-    Ok(sst_bytes(data_bytes, totals))
+    let trailer = reader.read_range(data_bytes.saturating_sub(Totals::LEN), Totals::LEN)?;
+    let totals = Totals::read(&mut trailer.as_slice()).map_err(Into::into);
+    let totals = into_node_result(totals, OP, index)?;
+
+    // The keys and values never take more than their uncompressed size.
+    let sst_data_bytes = totals.raw_bytes.min(sst_data_bytes_max(data_bytes));
+    Ok(sst_bytes(sst_data_bytes, totals.rows))
 }
 
 /// Estimates the disk space for a snapshot of the present rows and for its restored rows.
 pub(in crate::node) fn estimate_restore(families: &OwnedFamilies) -> u64 {
     let snapshot_bytes = families.bytes();
-    let totals = Totals {
-        raw_bytes: u64::MAX,
-        rows: families.row_count(),
-    };
-    snapshot_bytes + sst_bytes(snapshot_bytes, totals)
+    snapshot_bytes + sst_bytes(sst_data_bytes_max(snapshot_bytes), families.row_count())
 }
 
-/// Estimates the size of a snapshot's rows in SST files, rather too high. RocksDB compresses a
-/// block only if that saves an eighth.
-fn sst_bytes(snapshot_bytes: u64, totals: Totals) -> u64 {
-    let data_bytes = totals.raw_bytes.min(snapshot_bytes / 7 * 8);
-    data_bytes.saturating_add(totals.rows.saturating_mul(SST_ROW_OVERHEAD_BYTES))
+/// Returns the most bytes that the keys and values of a snapshot take in SST files. They can exceed
+/// the snapshot, because RocksDB compresses a block only if that saves an eighth.
+fn sst_data_bytes_max(snapshot_bytes: u64) -> u64 {
+    snapshot_bytes / 7 * 8
+}
+
+/// Estimates the size of SST files with this many rows, whose keys and values take `data_bytes`.
+fn sst_bytes(data_bytes: u64, rows: u64) -> u64 {
+    data_bytes.saturating_add(rows.saturating_mul(SST_ROW_OVERHEAD_BYTES))
 }

@@ -58,6 +58,7 @@ pub(super) struct Encoder<'a> {
 }
 
 impl<'a> Encoder<'a> {
+    /// Writes the header, with the names of the families whose rows will follow.
     pub(super) fn begin(out: &'a mut dyn Write, families: &[&str]) -> io::Result<Self> {
         out.write_all(&MAGIC)?;
         out.write_all(&VERSION.to_be_bytes())?;
@@ -86,6 +87,7 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
+    /// Writes the remaining rows of a family, and then the empty block that marks its end.
     pub(super) fn end_family(&mut self) -> io::Result<()> {
         if !self.block.is_empty() {
             self.end_block()?;
@@ -104,6 +106,10 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
+    /// Returns the compressed block, or `None` if it should be written as it is.
+    ///
+    /// Compression has to save an eighth. If it fails to, the next blocks are probably no better,
+    /// so the encoder skips the attempt for them.
     fn compress_block(&mut self) -> Option<Vec<u8>> {
         // A block with a large row is always worth an attempt.
         let len = self.block.len();
@@ -119,6 +125,7 @@ impl<'a> Encoder<'a> {
         compressed
     }
 
+    /// Writes the collected fields as a block, even if there are none.
     fn end_block(&mut self) -> io::Result<()> {
         let compressed = self.compress_block();
         let data = compressed.as_ref().unwrap_or(&self.block);

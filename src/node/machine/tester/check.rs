@@ -76,19 +76,26 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
         };
 
         check.record_first_run()?;
-        check.compare(check.run_to(0)?, "a second run", DETERMINISM)?;
+        let second_run = check.new_run()?;
+        check.finish_and_compare(second_run, "a second run", DETERMINISM)?;
 
-        let stride = commands.len().div_ceil(INTERRUPTIONS_MAX).max(1);
-        for number in 1..=commands.len().div_ceil(stride) {
-            let count = commands.len().min(number * stride);
+        // Interrupt a run after every `stride` commands, and after the last one.
+        let stride = commands.len().div_ceil(INTERRUPTIONS_MAX);
+        let mut count = 0;
+        while count < commands.len() {
+            count = commands.len().min(count + stride);
             check.restart_after(count)?;
-            check.restore_after(count, stride)?;
+
+            // Restore over the initial state, over one halfway, and over a recent one.
+            let older_counts = BTreeSet::from([0, count / 2, count.saturating_sub(stride)]);
+            check.restore_after(count, older_counts)?;
             check.freeze_after(count)?;
         }
         Ok(())
     }
 }
 
+/// The remedy for a machine whose second run differs from its first.
 const DETERMINISM: &str =
     "let apply and the view depend on no clock, random number or order of a HashMap";
 
@@ -172,19 +179,25 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         Ok(tester)
     }
 
-    /// Begins a new run, and applies the first `count` commands.
-    fn run_to(&self, count: usize) -> Result<MachineTester<M>> {
+    /// Begins a run with a new machine and an empty store.
+    fn new_run(&self) -> Result<MachineTester<M>> {
         if let Some(storage) = &self.storage {
             rows::clear(storage, &storage.store().options().column_families)?;
         }
 
-        let mut tester = self.start_at(0)?;
+        self.start_at(0)
+    }
+
+    /// Begins a new run, and applies the first `count` commands.
+    fn run_to(&self, count: usize) -> Result<MachineTester<M>> {
+        let mut tester = self.new_run()?;
         for command in self.commands.iter().take(count) {
             tester.apply(command)?;
         }
         Ok(tester)
     }
 
+    /// Returns the result of the caller's function `view` for the tester's machine.
     fn view_of(&self, tester: &mut MachineTester<M>) -> Result<V> {
         tester.call(WriteMode::Refused, |machine, context| {
             into_node_result(
@@ -211,8 +224,9 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         Ok(rows)
     }
 
+    /// Applies all commands, and records the results that the other runs must match.
     fn record_first_run(&mut self) -> Result<()> {
-        let mut tester = self.run_to(0)?;
+        let mut tester = self.new_run()?;
         self.views.push(self.view_of(&mut tester)?);
         self.rows.push(self.read_rows()?);
         for command in &self.commands {
@@ -223,8 +237,14 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         Ok(())
     }
 
-    /// Applies the remaining commands, and fails at the first difference from the first run.
-    fn compare(&self, mut tester: MachineTester<M>, run: &str, remedy: &str) -> Result<()> {
+    /// Applies the remaining commands, and fails at the first difference from the first run. The
+    /// error describes this `run`, and advises the `remedy`.
+    fn finish_and_compare(
+        &self,
+        mut tester: MachineTester<M>,
+        run: &str,
+        remedy: &str,
+    ) -> Result<()> {
         let differs = |subject: String, found: &dyn Debug, expected: &dyn Debug| {
             let reason =
                 format!("in {run}, {subject} is {found:?} instead of {expected:?}; {remedy}");
@@ -261,27 +281,29 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
 
     /// Checks a restart with data in the store. With data in memory, a restart is a restore.
     fn restart_after(&self, count: usize) -> Result<()> {
+        // This run leaves its rows in the store, on which a new machine then starts.
         if self.run_to(count)?.machine.location() != DataLocation::Store {
             return Ok(());
         }
 
         let run = format!("a run with a restart after command {count}");
-        self.compare(
+        self.finish_and_compare(
             self.start_at(count)?,
             &run,
             "rebuild all values in memory in reload",
         )
     }
 
-    /// Checks restores over the initial state, one halfway, and one `stride` commands earlier.
-    fn restore_after(&self, count: usize, stride: usize) -> Result<()> {
+    /// Checks that the snapshot of `count` commands can be restored over the state after each of
+    /// the `older_counts`.
+    fn restore_after(&self, count: usize, older_counts: BTreeSet<usize>) -> Result<()> {
         let mut snapshot = Vec::new();
         self.run_to(count)?
             .call(WriteMode::Refused, |machine, context| {
                 machine::snapshot(machine, &mut snapshot, context)
             })?;
 
-        for older_count in BTreeSet::from([0, count / 2, count.saturating_sub(stride)]) {
+        for older_count in older_counts {
             let mut tester = self.run_to(older_count)?;
             tester.restore_at(count as u64, &snapshot)?;
 
@@ -292,7 +314,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
                 0 => "let snapshot and restore cover the whole state",
                 _ => "let restore and reload discard all former data",
             };
-            self.compare(tester, &run, remedy)?;
+            self.finish_and_compare(tester, &run, remedy)?;
         }
         Ok(())
     }
@@ -314,10 +336,10 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         machine::write_frozen(state, &mut snapshot, count as u64)?;
         drop(source);
 
-        let mut tester = self.run_to(0)?;
+        let mut tester = self.new_run()?;
         tester.restore_at(count as u64, &snapshot)?;
         let run = format!("a run that restores the state frozen after command {count}");
-        self.compare(
+        self.finish_and_compare(
             tester,
             &run,
             "let freeze capture the whole state, and share nothing that apply changes",
