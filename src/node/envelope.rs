@@ -1,5 +1,7 @@
 //! The messages between nodes, and their encoding. This module does no I/O.
 //!
+//! A *plain* `RawNode` is a member that runs raft-rs without a `DurableNode`.
+//!
 //! ```text
 //! | version: 1 | is plain: 1 | free space: 1 | applied index: 8 |
 //! | cluster: 8 | origin: 4 | group: 8 |
@@ -26,6 +28,8 @@ use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
 const VERSION: u8 = 2;
+/// Takes the place of the [`TransferStep`] in an envelope that belongs to no transfer.
+const NO_TRANSFER_TAG: u8 = 0;
 /// Announces checkpoints. It differs from each [`TransferStep`], which would otherwise be next.
 const CHECKPOINTS_TAG: u8 = 0x80;
 /// The most bytes of the header and the checksum of an envelope without checkpoints.
@@ -82,12 +86,15 @@ impl Report {
     }
 }
 
+/// The [origin](ClusterId::origin) of a node that does not know how its group began.
+pub(super) const UNKNOWN_ORIGIN: u32 = 0;
+
 /// Identifies a group in its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClusterId {
     /// A hash of the name.
     pub name: u64,
-    /// Distinguishes groups of the same name; 0 if the sender does not know it.
+    /// A fingerprint of the group's beginning, which distinguishes groups of the same name.
     pub origin: u32,
     /// The id of the group in its store.
     pub group: u64,
@@ -154,7 +161,7 @@ impl TransferHeader {
 
     fn decode(input: &mut &[u8]) -> Result<Option<Self>> {
         let step = match take(input)? {
-            [0] => return Ok(None),
+            [NO_TRANSFER_TAG] => return Ok(None),
             [1] => TransferStep::Offer,
             [2] => TransferStep::Request,
             [3] => TransferStep::Chunk,
@@ -251,7 +258,8 @@ impl Envelope {
     pub fn from_plain(cluster: &str, message: Message) -> Result<Self> {
         check_message(&message)?;
         Ok(Envelope {
-            cluster: ClusterId::new(cluster, 0, 0),
+            // The receiver ignores the group id of a plain `RawNode`.
+            cluster: ClusterId::new(cluster, UNKNOWN_ORIGIN, 0),
             sender: Report {
                 is_plain_raw_node: true,
                 ..Report::default()
@@ -280,7 +288,7 @@ impl Envelope {
         encode_checkpoints(&self.checkpoints, &mut bytes);
         match &self.transfer {
             Some(header) => header.encode(&mut bytes),
-            None => bytes.push(0),
+            None => bytes.push(NO_TRANSFER_TAG),
         }
         append_message(&self.message, &mut bytes).map_err(|_| too_large())?;
 

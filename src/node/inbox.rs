@@ -16,6 +16,7 @@ use crate::error::{ErrorKind, Result};
 impl<M: StateMachine> DurableNode<M> {
     /// Handles an envelope, and then the appends that have overtaken it.
     pub(super) fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        // A heartbeat may ask for digests of the applied changes, and its response may bring them.
         let digests = &self.state.applier.digests;
         self.comparison.respond(&envelope.message, digests);
         if !envelope.checkpoints.is_empty() {
@@ -42,7 +43,8 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Handles a step of a transfer, and returns the `MsgSnapshot` once raft-rs may see it.
+    /// Handles a message of the [transfer](super::snapshot) of a snapshot. Returns the
+    /// `MsgSnapshot` once raft-rs may see it. A snapshot that does not fit on the disk is dropped.
     fn receive_transfer(
         &mut self,
         message: Message,
@@ -92,9 +94,10 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             self.identity.record_loss(raft.store(), message.commit);
-            return self
-                .identity
-                .check_complete(raft.store().log_range().end - 1);
+
+            // After `record_loss`, this check fails with the error that stops the node.
+            let last_index = raft.store().log_range().end - 1;
+            return self.identity.check_complete(last_index);
         }
 
         if !self.space.admit_message(raft, &mut self.state, &message)? {
@@ -131,6 +134,8 @@ impl<M: StateMachine> DurableNode<M> {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }
             MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {
+                // raft-rs will reject this append, so keep a copy until the gap before it is
+                // closed.
                 self.early_appends.insert(message.clone());
             }
             MessageType::MsgAppend => skip_committed(&mut message, raft.raft_log.committed),
@@ -142,6 +147,7 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
+    /// Passes a message to raft-rs, and updates the parts of the node that follow its messages.
     fn step_raft(&mut self, message: Message, sender: Report) {
         self.membership_data.receive(&message);
         self.followers.step(&mut self.raw, message, sender);

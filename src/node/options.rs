@@ -132,6 +132,7 @@ impl NodeConfig {
             self.membership_data_bytes_max(),
         )?;
 
+        // The applied index is unknown here, and does not affect the validation.
         let raft = self.raft_config(0);
         raft.validate().map_err(invalid_config)?;
 

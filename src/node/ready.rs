@@ -56,6 +56,7 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         transport: &mut impl FnMut(Envelope),
     ) -> Result<()> {
+        // Phase 1: store the snapshot of a finished job, and measure the disk space.
         self.state.collect_job()?;
         self.space.measure(&self.raw.raft, &mut self.state)?;
         self.followers.notice_compaction(&mut self.raw.raft);
@@ -80,6 +81,7 @@ impl<M: StateMachine> DurableNode<M> {
             envelope
         };
 
+        // Phase 2: handle the Readies, but keep their snapshots back for phase 3.
         let command_bytes_max = self.command_bytes_max;
         let mut snapshots = Vec::new();
         self.drain_readies(&mut |mut message| {
@@ -95,6 +97,7 @@ impl<M: StateMachine> DurableNode<M> {
             transport(wrap(message, None));
         })?;
 
+        // Phase 3: continue the transfers and handovers, and then compact the log.
         for _ in &snapshots {
             self.state.metrics.count_snapshot("sent");
         }
@@ -119,6 +122,7 @@ impl<M: StateMachine> DurableNode<M> {
             .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))?;
         self.followers.notice_compaction(&mut self.raw.raft);
 
+        // A stalled transfer must not hold the disk space that a new snapshot needs.
         if self.state.is_waiting_for_transfer() {
             self.followers.close_stalled_snapshots(&self.raw.raft);
         }
@@ -150,6 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
             self.raw.read_index(self.requests.next_read_index_context());
         }
 
+        // During a sync, new proposals wait so that they can share their messages.
         if self.writes.take_send_turn() {
             self.followers.replicate(&mut self.raw.raft);
         } else {
@@ -258,8 +263,8 @@ impl<M: StateMachine> DurableNode<M> {
     fn write_ready(&mut self, ready: &Ready) -> Result<()> {
         let raft = &self.raw.raft;
 
-        // The handle of raft-rs expects a reference to a staged file, and the other a whole
-        // snapshot.
+        // The node has two handles of its storage. That of raft-rs takes the data of a snapshot for
+        // a reference to a staged file, and that of the state takes it for the data itself.
         let mut batch = match self.receiver.take_staged(ready.snapshot()) {
             Some(file) => raft.store().batch().staged_snapshot(file),
             None => self.state.storage.batch(),
@@ -272,6 +277,7 @@ impl<M: StateMachine> DurableNode<M> {
             batch = batch.must_sync();
         }
 
+        // A joined node may vote once it has caught up. Store that with the entries that prove it.
         if self.election.first_catch_up == FirstCatchUp::Unwritten {
             self.election.first_catch_up = FirstCatchUp::Complete;
             self.identity.is_joining = false;

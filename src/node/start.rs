@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! 1. A store gets its identity atomically with, or after, all else that a restart needs. An
-//!    interrupted first start can therefore be repeated.
+//!    interrupted first start can therefore be retried.
 //! 2. A first start refuses a store with an identity. An application thus cannot simply call
 //!    `bootstrap` at every start, which would hide the loss of a store.
 //! 3. All arguments are checked before the first write.
@@ -22,6 +22,7 @@ use super::DurableNode;
 use super::calls::fuse::Fuse;
 use super::calls::requests::Requests;
 use super::diagnostics::events;
+use super::envelope::UNKNOWN_ORIGIN;
 use super::machine::applier::{Applier, is_conf_change, snapshot_metadata};
 use super::machine::comparison::Comparison;
 use super::machine::ownership;
@@ -88,14 +89,12 @@ impl<M: StateMachine> DurableNode<M> {
         let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
         let snapshot = applier.stage_snapshot(&storage, &metadata, &Attempt::default())?;
 
-        // Initial members get the same origin if their states, voters and membership data are the
-        // same. The origin must not be 0, which means "unknown".
         let data = &config.initial_membership_data;
-        let mut checksum = reference_of(&snapshot.record).data_crc;
-        for id in &members.voters {
-            checksum = crc32c::crc32c_append(checksum, &id.to_be_bytes());
-        }
-        identity.origin = crc32c::crc32c_append(checksum, data).max(1);
+        identity.origin = initial_origin(
+            reference_of(&snapshot.record).data_crc,
+            &members.voters,
+            data,
+        );
 
         let batch = identity.batch(&storage).bootstrap_from(snapshot);
         MembershipData::default()
@@ -133,7 +132,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::AlreadyExists`]: the store has a node. [`ErrorKind::NotFound`]: it is empty.
     /// - [`ErrorKind::InvalidInput`]: the snapshot is missing.
     ///
-    /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be repeated.
+    /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be retried.
     pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Log)?;
         let applier = Applier::new(machine, &storage)?;
@@ -175,7 +174,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// nodes [`join`](Self::join) it with empty stores.
     ///
     /// # Errors
-    /// The errors of the store and of the machine. After these and after a crash, repeat the call.
+    /// The errors of the store and of the machine. After these and after a crash, retry the call.
     /// Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the store has no state.
     /// - [`ErrorKind::Corruption`]: an SST file with data of the application is corrupt. Use the
@@ -215,7 +214,7 @@ impl<M: StateMachine> DurableNode<M> {
 
         // Store the new identity, and delete the whole log in the same write. A joining node must
         // get neither the former configuration changes nor a snapshot with the former members.
-        identity.origin = crc32c::crc32c(&random_id()?).max(1);
+        identity.origin = known_origin(crc32c::crc32c(&random_id()?));
         identity.has_data_in_store = former_identity.has_data_in_store;
         identity.has_data_in_memory = former_identity.has_data_in_memory;
         identity.row_families = former_identity.row_families;
@@ -250,7 +249,8 @@ impl<M: StateMachine> DurableNode<M> {
         identity: Identity,
         kind: &str,
     ) -> Result<Self> {
-        // The stored snapshot may be from a time when the machine wrote its own.
+        // A `RowMachine` may have replaced a machine that wrote its own snapshots, so the stored
+        // one may have a format that no follower can restore.
         if state.applier.families.is_some() {
             state.discard_redundant_snapshot()?;
         }
@@ -304,6 +304,21 @@ impl<M: StateMachine> DurableNode<M> {
         events::started(&node.raw.raft, kind);
         Ok(node)
     }
+}
+
+/// Returns the [origin](Identity::origin) of a new group. Initial members get the same one if their
+/// states, voters and membership data are the same.
+fn initial_origin(state_checksum: u32, voters: &[u64], membership_data: &[u8]) -> u32 {
+    let mut checksum = state_checksum;
+    for id in voters {
+        checksum = crc32c::crc32c_append(checksum, &id.to_be_bytes());
+    }
+    known_origin(crc32c::crc32c_append(checksum, membership_data))
+}
+
+/// Turns a checksum into an origin that cannot be mistaken for [`UNKNOWN_ORIGIN`].
+fn known_origin(checksum: u32) -> u32 {
+    checksum.max(UNKNOWN_ORIGIN + 1)
 }
 
 /// Brings a machine to the stored applied index, and notes the location of its data in `identity`.

@@ -46,9 +46,9 @@ pub enum Outcome<T> {
     Readable,
     /// Another node leads and has committed an entry, so this one can be stopped.
     HandedOver,
-    /// The request has had no effect and will have none, so it is safe to repeat.
+    /// The request has had no effect and will have none, so it is safe to retry.
     Dropped,
-    /// The request may have had its effect, or may have it later. Repeat a command only if the
+    /// The request may have had its effect, or may have it later. Retry a command only if the
     /// machine recognises repeated ones, for example by a client id and a sequence number.
     Unknown,
 }
@@ -95,7 +95,7 @@ pub(in crate::node) struct Requests<T> {
     change: Option<PendingRequest>,
     handovers: Vec<PendingRequest>,
     reads: VecDeque<PendingRead>,
-    /// Whether a read waits for the node to make, or to repeat, a `ReadIndex` request.
+    /// Whether a read waits for the node to make, or to retry, a `ReadIndex` request.
     is_read_index_due: bool,
     /// The outcomes that the caller has not taken yet.
     ended: Vec<(RequestId, Outcome<T>)>,
@@ -193,7 +193,7 @@ impl<T> Requests<T> {
             }
         }
 
-        // Repeat the `ReadIndex` request while the newest read is unconfirmed, because the
+        // Retry the `ReadIndex` request while the newest read is unconfirmed, because the
         // transport may have lost the request or its response.
         self.is_read_index_due = self.reads.back().is_some_and(|read| read.index.is_none());
     }
@@ -248,6 +248,7 @@ impl<T> Requests<T> {
     }
 
     /// Ends as `Dropped` all proposals that still wait, up to and including the applied `entry`.
+    /// The successful ones are already taken, so the entries of these were replaced or skipped.
     pub(in crate::node) fn drop_through(&mut self, entry: &Entry) {
         if let Some(request) = self.take_proposal(entry) {
             self.ended.push((request.id, Outcome::Dropped));

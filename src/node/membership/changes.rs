@@ -49,8 +49,10 @@ pub(in crate::node) fn validate<S: Storage>(
         }
     }
 
-    // Compute the future voters. The `Changer` works on a copy of the configuration.
-    let voters = match Changer::new(raft.prs()).enter_joint(true, &change.changes) {
+    // Compute the future voters. The `Changer` works on a copy of the configuration, and only its
+    // joint change accepts any number of pairs.
+    let auto_leave = true;
+    let voters = match Changer::new(raft.prs()).enter_joint(auto_leave, &change.changes) {
         Ok((configuration, _)) if !changes.is_empty() => configuration.to_conf_state().voters,
         _ => return invalid("they are empty or remove all voters; keep at least one voter"),
     };

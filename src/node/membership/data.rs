@@ -50,20 +50,24 @@ impl MembershipData {
         })
     }
 
-    /// Adds the first value of a new cluster to a batch, in place of this one. A store without a
-    /// value gets no empty one.
+    /// Adds `bytes` to a batch as the first value of a new cluster, in place of this stored value.
+    /// Adds nothing if there is neither a value to replace nor one to store.
     pub(in crate::node) fn replace_in<'a>(
         &self,
         batch: Batch<'a>,
         index: u64,
         bytes: &[u8],
     ) -> Batch<'a> {
-        if self.index == 0 && bytes.is_empty() {
+        if !self.is_set() && bytes.is_empty() {
             return batch;
         }
 
         let bytes = bytes.to_vec();
         MembershipData { index, bytes }.add_to(batch)
+    }
+
+    fn is_set(&self) -> bool {
+        self.index != 0
     }
 
     fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
@@ -137,7 +141,7 @@ impl MembershipRecord {
             Some(header) => header.step == TransferStep::Offer,
             None => envelope.is_snapshot(),
         };
-        if !begins_snapshot || self.stored.index == 0 {
+        if !begins_snapshot || !self.stored.is_set() {
             return;
         }
 
@@ -151,7 +155,7 @@ impl MembershipRecord {
         envelope.message.context = [MARKER, &self.stored.encode()].concat().into();
     }
 
-    /// Keeps the value of a message for raft-rs, if it is a snapshot and has one.
+    /// Keeps the value that comes with a `MsgSnapshot`, until a Ready stores that snapshot.
     pub(in crate::node) fn receive(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgSnapshot
             && let Some(encoded) = message.context.strip_prefix(MARKER)

@@ -41,7 +41,8 @@ pub(in crate::node) enum FirstCatchUp {
 }
 
 impl FirstCatchUp {
-    /// Notices the end. Call this after each message, because the next one may raise the term.
+    /// Notices that the log has reached an entry of the current term, which ends the catch-up. Call
+    /// this after each message, because the next one may raise the term.
     pub(in crate::node) fn update<S: Storage>(&mut self, raft: &Raft<S>) {
         if *self == FirstCatchUp::Running && raft.term > 0 && raft.raft_log.last_term() == raft.term
         {
@@ -145,7 +146,8 @@ impl Election {
             return;
         };
 
-        // A leader hands over only to a voter, but the commit of a promotion can arrive later.
+        // A leader hands over only to a voter, but the commit of a promotion can arrive later. Keep
+        // the request while uncommitted entries may still make this node a voter.
         let awaits_promotion = request.get_msg_type() == MessageType::MsgTimeoutNow
             && !raft.promotable()
             && raft.raft_log.committed < raft.raft_log.last_index();
@@ -164,7 +166,8 @@ impl Election {
 
     /// Returns whether this node may respond to a request for a vote or a pre-vote.
     pub(in crate::node) fn may_vote<S: Storage>(&self, raft: &Raft<S>, request: &Message) -> bool {
-        // An adopted store too can be that of a node which waits for its first snapshot.
+        // A node knows no members before its first snapshot. `first_catch_up` does not cover that
+        // case if the node has adopted its store instead of joining.
         let knows_members = raft.prs().iter().next().is_some();
         let has_entries = raft.raft_log.last_index() > BOOTSTRAP_INDEX;
         let is_new_group = request.commit <= BOOTSTRAP_INDEX;

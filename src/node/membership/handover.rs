@@ -101,6 +101,7 @@ impl Departure {
         followers: &Followers,
         entry: &Entry,
     ) -> bool {
+        // The wait ends with this call, unless it is renewed below.
         let waited_ticks = self.waited_ticks.take().unwrap_or(0);
         let Some(voters) = voters_without_leader(raft, entry) else {
             return false;
@@ -125,7 +126,7 @@ impl Departure {
     }
 }
 
-/// Returns the voters after an entry, if this node leads and is not among them.
+/// Returns the remaining voters if this node leads, and `entry` is the change that takes its vote.
 fn voters_without_leader<S: Storage>(raft: &Raft<S>, entry: &Entry) -> Option<Vec<u64>> {
     let change = decode(entry)?;
 

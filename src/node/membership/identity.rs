@@ -4,7 +4,7 @@ use prost::Message as _;
 
 use super::data::MembershipData;
 use crate::error::{Error, Reason, Result};
-use crate::node::envelope::{ClusterId, Envelope};
+use crate::node::envelope::{ClusterId, Envelope, UNKNOWN_ORIGIN};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The name of the metadata record.
@@ -65,7 +65,8 @@ pub(crate) struct Identity {
     /// store a new id, so a mismatch reveals a restored copy.
     #[prost(bytes, tag = "3")]
     pub store_id: Vec<u8>,
-    /// Distinguishes groups that have the same cluster name but different histories.
+    /// A fingerprint of the group's beginning. It distinguishes groups that have the same cluster
+    /// name but different histories.
     ///
     /// The value is a checksum of the initial voters, state and membership data, or a random number
     /// after a recovery. It is 0 (unknown) in an adopted group, and on a joining node before its
@@ -180,7 +181,8 @@ impl Identity {
 
     /// Refuses a message for another node or group.
     ///
-    /// A node that does not know its origin yet takes it from a received snapshot, and stores it.
+    /// A node that does not know its [`origin`](Self::origin) yet takes it from a received
+    /// snapshot, and stores it.
     pub(in crate::node) fn admit(
         &mut self,
         envelope: &Envelope,
@@ -191,7 +193,10 @@ impl Identity {
             return Err(Error::invalid("envelope", reason));
         }
 
-        if self.origin == 0 && envelope.cluster.origin != 0 && envelope.is_snapshot() {
+        if self.origin == UNKNOWN_ORIGIN
+            && envelope.cluster.origin != UNKNOWN_ORIGIN
+            && envelope.is_snapshot()
+        {
             self.origin = envelope.cluster.origin;
             self.batch(storage).write()?;
         }
@@ -214,7 +219,8 @@ impl Identity {
                 "belongs to another group of its store; correct the routing, and give a group the \
                  same id in all stores",
             )
-        } else if origin != 0 && self.origin != 0 && origin != self.origin {
+        } else if origin != UNKNOWN_ORIGIN && self.origin != UNKNOWN_ORIGIN && origin != self.origin
+        {
             Some(
                 "belongs to a group that began with other voters, other membership data, another \
                  state or another recovery; check that equal states give their snapshot's bytes \

@@ -5,6 +5,10 @@
 //!
 //! A failed write wakes the caller too, but never counts as completed. It has poisoned the store,
 //! which stops the node. A dropped node leaves its writes to the store, which completes them.
+//!
+//! The module also detects a leader with a slow disk. A write is *outrun* if the followers commit
+//! its entries long before it is durable here. The time of such writes adds up to a score, the
+//! *slowness*, which decays with each tick. Above a limit, the leader hands over.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -73,7 +77,7 @@ struct Completions {
 /// Invariants:
 /// 1. The work of a Ready is returned only after its write and all earlier ones have succeeded.
 /// 2. The writes take at most half of the store's write queue, so that the machine's changes find
-///    capacity there. The store counts them as promised disk space.
+///    capacity there. The store holds a reservation of disk space for them.
 /// 3. A write stays the oldest for at most an election timeout, and then blocks the node. A leader
 ///    with a hanging disk thus falls silent, and is replaced.
 #[derive(Default)]
@@ -92,6 +96,7 @@ pub(in crate::node) struct PendingWrites {
 }
 
 impl PendingWrites {
+    /// Sets or replaces the waker. From then on, commands are written in the background.
     pub(in crate::node) fn set_waker(&mut self, waker: Waker) {
         let Some(completions) = &self.completions else {
             self.completions = Some(Arc::new(Mutex::new(Completions { waker, count: 0 })));
@@ -108,7 +113,8 @@ impl PendingWrites {
         }
     }
 
-    /// Returns whether the node has a waker, and the entries of `ready` keep invariant 2.
+    /// Returns whether the node has a waker, and the pending writes together with `ready` take at
+    /// most half of the store's write queue.
     pub(super) fn accepts(&self, storage: &RaftMachineStorage, ready: &Ready) -> bool {
         if self.completions.is_none() {
             return false;
@@ -179,7 +185,7 @@ impl PendingWrites {
     }
 
     /// Removes the oldest write if it is durable, and returns its work. Waits for a write that has
-    /// reached the limit of invariant 3.
+    /// been the oldest for an election timeout.
     ///
     /// # Errors
     /// A write or sync of the store has failed, or the group was destroyed.
@@ -204,12 +210,14 @@ impl PendingWrites {
         Ok(self.pop_oldest(raft.election_timeout()))
     }
 
+    /// Removes the oldest write, adds its time to the slowness if it was outrun, and returns its
+    /// work.
     fn pop_oldest(&mut self, election_ticks: usize) -> Option<DeferredReady> {
         let write = self.writes.pop_front()?;
         self.bytes -= write.bytes;
         self.has_send_turn = true;
 
-        // Judge each sync by its oldest write.
+        // Several writes share a sync. The oldest takes its ticks, so that they count only once.
         let sync_ticks = std::mem::take(&mut self.waited_ticks);
         if write.is_outrun() {
             self.slowness += POINTS_PER_OUTRUN_TICK * judged_ticks(sync_ticks, election_ticks);
@@ -217,8 +225,12 @@ impl PendingWrites {
         Some(write.deferred)
     }
 
+    /// Lets the slowness decay, and counts a tick for each write that is not durable yet.
     pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
         self.has_send_turn = true;
+
+        // Only a leader that is not handing over has a slowness. It exceeds its limit for at most a
+        // tick, so that a disk which has recovered causes no later handover.
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
             self.slowness = 0;
         }
@@ -275,6 +287,7 @@ fn judged_ticks(sync_ticks: usize, election_ticks: usize) -> usize {
     }
 }
 
+/// Returns the slowness above which a leader's disk counts as slow.
 fn slowness_max(raft: &Raft<RaftMachineStorage>) -> usize {
     POINTS_PER_OUTRUN_TICK * raft.election_timeout()
 }

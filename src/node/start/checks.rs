@@ -48,7 +48,8 @@ pub(super) enum StoreContents {
     Node,
 }
 
-/// Checks the arguments of any start, and returns the identity that they describe.
+/// Checks the arguments of any start, and returns the identity that they describe. Also waits for
+/// the store's pending writes, so that the start sees only durable state.
 pub(super) fn new_identity(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Identity> {
     config.check(storage.store().options())?;
     storage.wait_until_durable()?;
@@ -115,7 +116,8 @@ pub(super) fn check_start(
 /// Refuses the group of another crate of this project. Its entries and snapshots have an encoding
 /// of their own, which the machine would take for commands and state.
 fn refuse_other_drivers(storage: &RaftMachineStorage) -> Result<()> {
-    // The tests of the adapter check that its metadata records have this prefix.
+    // Each crate is recognised by the prefix of its metadata records. The tests of
+    // raft-rocks-openraft check that it keeps its prefix.
     let owners = [
         ("driver/", "the former raft-rocks-driver"),
         ("openraft/", "raft-rocks-openraft"),
