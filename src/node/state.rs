@@ -299,7 +299,7 @@ impl<M: StateMachine> AppliedState<M> {
         {
             self.compact(self.first_index_after(step))?;
 
-            // The store counts a snapshot toward the headroom that it keeps free. If the compaction
+            // The store counts a snapshot toward the margin that it keeps free. If the compaction
             // has discarded one, even fewer writes fit until the space of its file returns.
             self.storage.store().space().release_deleted_files();
         }

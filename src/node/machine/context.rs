@@ -399,7 +399,7 @@ impl<'a> Context<'a> {
     }
 
     /// Returns and clears the error of a write that has failed or was refused during the last call.
-    pub(in crate::node) fn take_failure(&self) -> Result<()> {
+    pub(super) fn take_failure(&self) -> Result<()> {
         match self.failure.take() {
             Some(error) => Err(error),
             None => Ok(()),

@@ -177,8 +177,8 @@ impl Election {
         }
 
         log::warn!(
-            "node {} has never caught up and does not vote for node {}; start a majority of the voters \
-             that have the entries",
+            "node {} has never caught up and does not vote for node {}; start a majority of the \
+             voters that have the entries",
             raft.id,
             request.from
         );

@@ -50,7 +50,7 @@ enum Phase {
 /// The leader's commitment to one member in one term.
 ///
 /// Invariant: a member that is given up holds neither entries nor an open snapshot.
-pub(in crate::node) struct CatchUp {
+pub(super) struct CatchUp {
     /// The id of the member.
     id: u64,
     phase: Phase,
@@ -64,7 +64,7 @@ pub(in crate::node) struct CatchUp {
 }
 
 impl CatchUp {
-    pub(in crate::node) fn new(id: u64) -> Self {
+    pub(super) fn new(id: u64) -> Self {
         CatchUp {
             id,
             phase: Phase::Kept,
@@ -75,7 +75,7 @@ impl CatchUp {
     }
 
     /// Returns the first entry that the leader keeps for the member.
-    pub(in crate::node) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+    pub(super) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
         let progress = raft.prs().get(self.id)?;
         let first_index = raft.raft_log.first_index();
 
@@ -89,12 +89,12 @@ impl CatchUp {
         Some(first_index.max(received_index + 1))
     }
 
-    pub(in crate::node) fn is_backing_off(&self) -> bool {
+    pub(super) fn is_backing_off(&self) -> bool {
         matches!(self.phase, Phase::Backoff { .. })
     }
 
     /// Records a response, after which the leader keeps entries for a silent member again.
-    pub(in crate::node) fn record_response(&mut self) {
+    pub(super) fn record_response(&mut self) {
         self.silent_ticks = 0;
 
         if let Phase::Silent { was_restoring } = self.phase {
@@ -118,7 +118,7 @@ impl CatchUp {
     }
 
     /// Gives the member up if a compaction has deleted its next entry.
-    pub(in crate::node) fn record_compaction<S: Storage>(
+    pub(super) fn record_compaction<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
         snapshots: &mut SnapshotSender,
@@ -157,7 +157,7 @@ impl CatchUp {
     }
 
     /// Counts a tick of the member's silence or of its back-off.
-    pub(in crate::node) fn tick<S: Storage>(
+    pub(super) fn tick<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
         snapshots: &mut SnapshotSender,

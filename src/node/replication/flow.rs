@@ -37,7 +37,7 @@ struct InFlightAppend {
 /// 1. The unacknowledged entries exceed the window by at most one message.
 /// 2. Entries are sent again only after the follower or the transport has reported a loss.
 /// 3. From a rejection to the next acknowledgement, the window is one message.
-pub(in crate::node) struct Flow {
+pub(super) struct Flow {
     /// The id of the follower.
     to: u64,
     in_flight: VecDeque<InFlightAppend>,
@@ -58,7 +58,7 @@ pub(in crate::node) struct Flow {
 }
 
 impl Flow {
-    pub(in crate::node) fn new<S: Storage>(raft: &Raft<S>, to: u64, message_bytes: u64) -> Self {
+    pub(super) fn new<S: Storage>(raft: &Raft<S>, to: u64, message_bytes: u64) -> Self {
         Flow {
             to,
             in_flight: VecDeque::new(),
@@ -75,12 +75,12 @@ impl Flow {
 
     /// Returns whether the follower lacks entries, and has acknowledged none for an election
     /// timeout.
-    pub(in crate::node) fn is_stalled<S: Storage>(&self, raft: &Raft<S>) -> bool {
+    pub(super) fn is_stalled<S: Storage>(&self, raft: &Raft<S>) -> bool {
         self.stalled_ticks >= raft.election_timeout()
     }
 
     /// Advances the timers while the follower lacks entries.
-    pub(in crate::node) fn tick<S: Storage>(&mut self, raft: &Raft<S>) {
+    pub(super) fn tick<S: Storage>(&mut self, raft: &Raft<S>) {
         if let Some(progress) = raft.prs().get(self.to)
             && progress.matched < raft.raft_log.last_index()
         {
@@ -175,12 +175,7 @@ impl Flow {
     }
 
     /// Sends the waiting entries as far as the window allows, or else a new commit index.
-    pub(in crate::node) fn send<S: Storage>(
-        &mut self,
-        raft: &mut Raft<S>,
-        window: Window,
-        last_index: u64,
-    ) {
+    pub(super) fn send<S: Storage>(&mut self, raft: &mut Raft<S>, window: Window, last_index: u64) {
         self.ask_for_snapshot(raft);
 
         let commit = raft.raft_log.committed;
