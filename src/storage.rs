@@ -294,7 +294,8 @@ impl RaftMachineStorage {
     /// ```
     ///
     /// A migration of a log that begins at index 1 stores its initial members with `applied` 0. No
-    /// entry names these members, so a new node refuses that log. Before you add a node, create a
+    /// entry names these members, so a new node that gets this log could take itself for the only
+    /// voter. `write_ready` refuses the log on such a node. Before you add a node, create a
     /// snapshot and [`compact`](Self::compact) at least entry 1 on every member.
     ///
     /// # Errors

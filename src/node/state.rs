@@ -567,7 +567,7 @@ fn measure_log(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<LogR
             .store()
             .entry_bytes(storage.group_id(), first..run_end)?;
 
-        // A run of 0 bytes would never count towards a compaction.
+        // A run of 0 bytes would never count towards the limit of bytes.
         retention.add(run_end, bytes.max(1));
         first = run_end;
     }

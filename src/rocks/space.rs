@@ -243,7 +243,8 @@ impl Space {
     /// never refused.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
-        // Count the changes as a snapshot, which is the kind of write with the smallest margin.
+        // Count the changes as a snapshot, whose margin keeps no space for a further snapshot or
+        // copy.
         self.admit_unchecked(BulkWrite::Snapshot, bytes);
         if bytes < WINDOW_BYTES || self.families.is_borrowed() {
             return Ok(());
@@ -452,8 +453,7 @@ impl Space {
         permanent
     }
 
-    /// Returns the space that RocksDB may need to compact the store's families. A compaction writes
-    /// at most as much as it reads, so this adds up the possible inputs.
+    /// Estimates the space that RocksDB may need to compact the store's families.
     fn store_compaction_bytes(&self) -> u64 {
         if self.families.is_borrowed() {
             return 0;
@@ -466,12 +466,11 @@ impl Space {
         let raft_bytes = size(RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES)
             + size(RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
 
-        // RocksDB also merges the states. Their memtable mostly holds new versions of the same few
-        // records, which do not enlarge the output.
+        // RocksDB also merges the SST files of the states.
         let state_bytes = size(STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
 
-        // The existing SST files of group 0 need no merge. The file that its memtable becomes does
-        // need one if a truncation of the log has made it overlap an older file.
+        // RocksDB merges a new SST file of group 0 only if a truncation of the log has made it
+        // overlap an older file. Only the new file is counted.
         let group_zero_bytes = size(GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES);
 
         // A larger compaction runs in parts, and deletes its inputs after each part.

@@ -353,8 +353,8 @@ impl Wal {
     }
 
     /// Switches the WAL if `batches` would fill the segment. Also syncs the earlier writes if
-    /// RocksDB may start a new WAL by itself. A new WAL thus never follows an unsynced one
-    /// (invariants 5 and 6). The caller has the [`Writer`].
+    /// RocksDB may start a new WAL by itself. A WAL is thus synced before the next one gets a
+    /// record (invariants 5 and 6). The caller has the [`Writer`].
     #[inline]
     fn prepare_write<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) -> Result<()> {
         if let Some(owned) = &self.owned {

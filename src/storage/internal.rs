@@ -66,7 +66,7 @@ impl RaftStore {
 #[doc(hidden)]
 impl RaftMachineStorage {
     /// Gives an empty group a configuration without a snapshot, for tests whose log has to begin at
-    /// index 1.
+    /// index 1. A later member cannot learn this configuration, so applications call `bootstrap`.
     ///
     /// # Errors
     /// The group has a configuration or a log. Nothing was written.

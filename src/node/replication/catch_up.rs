@@ -106,8 +106,8 @@ impl CatchUp {
         }
     }
 
-    /// Records that the member is sent a snapshot. If it needs another one before it has caught up,
-    /// that one follows a back-off.
+    /// Records that the member is sent a snapshot. If a compaction overtakes it before it has
+    /// caught up, the next snapshot follows a back-off.
     pub(super) fn record_snapshot(&mut self) {
         self.next_backoff.get_or_insert(BACKOFF_MIN);
     }

@@ -22,7 +22,7 @@ const BACKOFF_MIN: usize = 2;
 const BACKOFF_MAX: usize = 16;
 
 /// The election timeouts without progress after which a transfer is stalled. They exceed the
-/// longest back-off before a follower retries a request.
+/// longest timeout before a follower retries a request.
 const STALL_ELECTIONS: usize = 5;
 
 /// The snapshot that is on offer.

@@ -889,8 +889,7 @@ impl ReclaimWorker {
         self.level_zero_ssts_min = self.level_zero_ssts_min.min(level_zero_ssts);
         let is_overdue = level_zero_ssts >= self.level_zero_ssts_min + DEFERRED_FLUSHES_MAX;
         if !is_overdue {
-            // The reservation only serves as a check: its error leaves the compactions deferred. It
-            // asks for twice the output, so that the compactions do not take the last free space.
+            // The reservation only serves as a check: its error leaves the compactions deferred.
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             let reservations =
                 db.space

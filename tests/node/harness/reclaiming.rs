@@ -1,7 +1,8 @@
 //! Keeps the simulated clock from outrunning the threads that free disk space.
 //!
-//! A node counts its lack of space in ticks, but its store frees space in real time. Without a wait, an
-//! election timeout can pass before the reclaimer has run once, and a leader then hands over.
+//! A node counts its lack of space in ticks, but its store frees space in real time. Without a
+//! wait, an election timeout can pass before the reclaimer has run once, and a leader then hands
+//! over.
 
 use raft_rocks::BulkWrite;
 use raft_rocks::node::{DurableNode, StateMachine};
