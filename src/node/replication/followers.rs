@@ -431,7 +431,8 @@ impl Followers {
         let best = candidates.max_by_key(|(id, follower)| {
             let overdue_ticks = follower
                 .silent_ticks
-                .map(|ticks| ticks.saturating_sub(raft.heartbeat_timeout()));
+                .unwrap_or(usize::MAX)
+                .saturating_sub(raft.heartbeat_timeout());
             (
                 follower.report.space,
                 matched_index(raft, **id),
