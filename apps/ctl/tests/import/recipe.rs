@@ -9,6 +9,10 @@ pub fn copy(
     members: &ConfState,
     data: &[u8],
 ) -> Result<(), Box<dyn std::error::Error>> {
+    if new.last_index()? != 0 || new.conf_state() != ConfState::default() {
+        return Err("the new store is not empty".into());
+    }
+
     let state = old.initial_state()?.hard_state;
     let first = old.first_index()?;
     let last = old.last_index()?;

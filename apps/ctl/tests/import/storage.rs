@@ -140,6 +140,9 @@ fn copy_keeps_the_states_of_a_mem_storage() -> std::result::Result<(), Box<dyn s
         assert_eq!((new.hard_state().vote, new.applied_index()), (2, applied));
         assert!(applied == 0 || new.snapshot(0, 0)?.data[..] == data[..]);
         assert_eq!(new.conf_state().voters, [1, 2, 3]);
+
+        let second_copy = copy(&old, &new, applied, &members, data).unwrap_err();
+        assert_eq!(second_copy.to_string(), "the new store is not empty");
     }
     Ok(())
 }
