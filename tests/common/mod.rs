@@ -105,6 +105,10 @@ pub fn unsynced() -> StoreOptions {
 /// Opens the store in `dir`, and makes all writes to its WAL fail.
 pub fn with_failing_wal(dir: &Path, options: StoreOptions) -> RaftStore {
     let store = RaftStore::open_or_create(dir, options).unwrap();
+
+    // If a background job failed too, the store would report a full disk instead of the write's
+    // own error.
+    raft_rocks_testkit::settle(&store);
     raft_rocks_testkit::fail_wal_writes(&store).unwrap();
     store
 }
