@@ -68,7 +68,9 @@ impl<M: Machine> Node<M> {
     /// once, at an operator's command: after the loss of a majority, or on a copy or a backup.
     ///
     /// **Commands that this directory lacks are lost.** The new cluster has a new id, and refuses
-    /// the former members until they start with empty directories.
+    /// the former members until they start with empty directories. If the node has stopped because
+    /// of its removal, the new cluster admits only [invited](Self::add) nodes, since this one may
+    /// still be a seed of its former cluster.
     ///
     /// # Errors
     /// As [`start`](Self::start); [`ErrorKind::InvalidInput`] if the directory has no data. After

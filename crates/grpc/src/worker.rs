@@ -76,6 +76,13 @@ impl<M: Machine> Worker<M> {
             )))
         });
         shared.stop(exit_result.map_err(with_restart_advice));
+
+        if let Some(Err(cause)) = shared.mailbox.exit_result()
+            && matches!(cause.kind(), ErrorKind::Removed | ErrorKind::Replaced)
+            && let Err(error) = start::record_removal(&shared)
+        {
+            log::error!("cannot record the removal of this node: {error}");
+        }
         close_store(&shared)
     }
 }

@@ -224,6 +224,12 @@ impl MemberTable {
                 self.remove_dead_replacement(number, liveness)?;
                 member.desired_role()
             }
+            None if self.needs_invitation && !join.is_invited => {
+                return Err(Error::invalid(
+                    "a seed was removed from its cluster, and has formed another one; correct the \
+                     seeds, or let that cluster invite this node",
+                ));
+            }
             None if join.stays_learner => DesiredRole::Learner,
             None => DesiredRole::Voter,
         };

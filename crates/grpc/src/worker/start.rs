@@ -153,6 +153,19 @@ pub(super) fn begin<M: Machine>(
     }
 }
 
+/// Records that the cluster has removed this node, for a later [`recover`].
+pub(super) fn record_removal(shared: &Shared) -> Result<()> {
+    let Some(identity) = shared.identity.get() else {
+        return Ok(());
+    };
+
+    let storage = shared.storage()?;
+    let batch = storage
+        .batch()
+        .put_metadata(removal_name(&identity.cluster), []);
+    Ok(batch.must_sync().write()?)
+}
+
 /// Forms a new cluster from the store. It keeps refusing the certificates of removed members.
 pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Box<EventLoop<M>>> {
     let storage = shared.storage()?;
@@ -167,12 +180,19 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
         shared.metadata.lock().get_or_insert(row.metadata.clone());
     }
 
+    let was_removed = match &former {
+        Some(former) => storage.metadata(removal_name(&former.cluster))?.is_some(),
+        None => false,
+    };
+
     // The node itself may be a removed member, and its number must work in the new cluster.
     let mut retired_numbers = former
         .map(|former| former.table.retired_numbers)
         .unwrap_or_default();
     retired_numbers.retain(|retired| *retired != number);
-    let membership = Membership::of_new_cluster(shared, number, retired_numbers)?;
+
+    let mut membership = Membership::of_new_cluster(shared, number, retired_numbers)?;
+    membership.table.needs_invitation = was_removed;
     membership.store(&storage)?;
 
     let node = DurableNode::recover(storage, membership.initial_config(shared), machine)?;
@@ -323,4 +343,8 @@ impl Membership {
 
 fn record_name(cluster: &str) -> String {
     format!("{RECORD_PREFIX}{cluster}")
+}
+
+fn removal_name(cluster: &str) -> String {
+    format!("{RECORD_PREFIX}{cluster}/removed")
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftStore};
-use raft_rocks_grpc::{ErrorKind, Node, Phase};
+use raft_rocks_grpc::{ErrorKind, NewMember, Node, Phase};
 use raft_rocks_testkit::{small_files, until_blocking};
 
 use crate::cluster::{Cluster, new_address, wait_for};
@@ -188,4 +188,23 @@ async fn older_copy_at_the_same_address_stops_with_the_advice() {
         ErrorKind::Corruption,
         REMEDY,
     );
+}
+
+/// Regression: a member that had lost its disk joined the removed node, which was still its seed,
+/// and acknowledged commands that its own cluster never saw.
+#[tokio::test]
+async fn cluster_of_a_removed_node_admits_only_invited_nodes() {
+    let mut cluster = steady(3).formed().await;
+    cluster.node(2).leave().await.unwrap();
+    cluster.wait_for_removal(2).await;
+    let alone = recover(&mut cluster, 2).await;
+
+    cluster.stop(1).await;
+    cluster.wipe(3).await;
+    let wiped = cluster.start(3).await;
+    warning(&cluster.addresses[&3], "has formed another one").await;
+    assert_eq!(wiped.status().phase, Phase::Empty);
+
+    let invited = NewMember::voter(&cluster.addresses[&3]);
+    assert_eq!(alone.add(invited).await.unwrap(), 3);
 }
