@@ -1039,7 +1039,7 @@ pub enum Reason {
 
     /// The leader has refused a proposal that no majority could store.
     #[error(
-        "no majority has disk space: the disks of the nodes {nodes:?} are full; free space there, then try again"
+        "no majority has disk space: the disks of the nodes {nodes:?} (Raft ids) are full; free space there, then try again"
     )]
     FollowersFull {
         /// The followers that have reported a full disk.
@@ -1061,8 +1061,8 @@ pub enum Reason {
 
     /// The leader has an acknowledgement of entries that the store lacks.
     #[error(
-        "node {id} has acknowledged entry {commit}, but its log ends at {last}: the store is new, an older copy, \
-         or that of another group; correct the path and the addresses, or replace the node under a new id"
+        "this node (Raft id {id}) has acknowledged entry {commit}, but its log ends at {last}: the store is new, an older copy, \
+         or that of another group; correct the path and the addresses, or replace the node under a new Raft id"
     )]
     NodeLostEntries {
         /// The node.

@@ -94,7 +94,10 @@ pub async fn open(
 ) -> anyhow::Result<Node<Machine>> {
     let dir = settings.config.dir.join("store");
     if mode == Mode::Alone || is_forced(&settings, id).await? {
-        return Ok(Node::recover(dir, machine, options).await?);
+        let recovered = Node::recover(dir, machine, options).await;
+        let backend = settings.config.backend.name();
+        return recovered
+            .with_context(|| format!("cannot form a new cluster with --backend {backend}"));
     }
 
     match Node::start(dir, machine, options).await {
@@ -178,7 +181,8 @@ pub async fn become_member(
                 "waiting for an invitation: add this node from a member"
             }
             Phase::Empty => {
-                "waiting for a cluster: start the nodes of --join, or run `raft-rocks-ctl init` once"
+                "waiting for a cluster: start the nodes of --join, or run `raft-rocks-ctl init` once \
+                 for a new cluster; the log has the details"
             }
             Phase::Moved => {
                 "moved: run `raft-rocks-ctl confirm-move` for this node if its original is gone"

@@ -161,5 +161,5 @@ fn with_restart_advice(error: Error) -> Error {
     if error.kind() == ErrorKind::Corruption {
         return with_remedy(error);
     }
-    error.with_advice("remove the cause, and start the node again with the same directory")
+    error.with_advice("keep the directory, from which the node can restart once the cause is gone")
 }

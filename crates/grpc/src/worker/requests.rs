@@ -62,6 +62,7 @@ impl Requests {
         sender: &Contact,
         reply: Reply,
     ) -> Result<()> {
+        let is_command = matches!(action, Action::Propose(_));
         match self.accept(node, reconciler, action, sender) {
             Ok(Accepted {
                 request: None,
@@ -78,9 +79,22 @@ impl Requests {
                 reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
                 return Err(error);
             }
+            Err(error) if error.is_retryable() && !is_command => {
+                reply.send(Err(self.with_silent_members(error)))
+            }
             Err(error) => reply.send(Err(error)),
         }
         Ok(())
+    }
+
+    /// Names the members that do not respond, which usually explain a refused change or handover.
+    fn with_silent_members(&self, mut error: Error) -> Error {
+        for member in self.shared.status().members {
+            if member.progress.is_some_and(|progress| !progress.is_live) {
+                error = error.with_advice(&format!("node {} does not respond", member.number));
+            }
+        }
+        error
     }
 
     /// Passes an action to the node if it leads. An action that is already complete needs no

@@ -361,3 +361,16 @@ async fn handover_needs_a_leader_and_another_voter() {
     assert_eq!(first.status().leading_term, None);
     wait_for(&second, |status| status.leading_term > term).await;
 }
+
+#[tokio::test]
+async fn refused_handover_names_the_silent_member() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    cluster.stop(3).await;
+    let node = cluster.node(1).with_timeout(SHORT);
+
+    until("the reason", async || {
+        let text = node.hand_over_to(3).await.err()?.to_string();
+        text.contains("node 3 does not respond").then_some(())
+    })
+    .await;
+}
