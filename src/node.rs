@@ -115,7 +115,8 @@ pub use self::options::NodeConfig;
 /// # Panics
 /// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
 pub struct DurableNode<M: StateMachine> {
-    /// Its handle of the storage exchanges snapshots as references; see [`snapshot`].
+    /// The storage handle inside it gives raft-rs references to snapshots instead of their data;
+    /// see [`snapshot`].
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
     membership_data: MembershipRecord,
@@ -261,7 +262,10 @@ impl<M: StateMachine> DurableNode<M> {
         })
     }
 
-    /// Proposes a change whose `context` has the new membership data, or is empty.
+    /// Checks and proposes a configuration change. `context` becomes the field of that name in the
+    /// `ConfChangeV2`. It is empty unless the change carries new membership data.
+    ///
+    /// Returns the id of its request. The errors are those of `change_members`.
     fn propose_change(
         &mut self,
         changes: &[(ConfChangeType, u64)],
@@ -446,6 +450,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// notices that only later, so its work should take effect through proposals alone.
     pub fn leading_term(&self) -> Option<u64> {
         let raft = &self.raw.raft;
+        // `apply_to_current_term` only asks whether the last applied entry is of this term.
         let is_established = self.leader() == Some(raft.id) && raft.apply_to_current_term();
         is_established.then_some(raft.term)
     }

@@ -159,6 +159,8 @@ impl TransferHeader {
         out.extend(self.len.to_be_bytes());
     }
 
+    /// Removes a header from the front of `input`. Returns `None` if the envelope belongs to no
+    /// transfer.
     fn decode(input: &mut &[u8]) -> Result<Option<Self>> {
         let step = match take(input)? {
             [NO_TRANSFER_TAG] => return Ok(None),
@@ -334,6 +336,7 @@ impl Envelope {
     }
 }
 
+/// Appends the optional section with the digest checkpoints, of which there may be at most 255.
 fn encode_checkpoints(checkpoints: &[Checkpoint], out: &mut Vec<u8>) {
     if checkpoints.is_empty() {
         return;
@@ -380,7 +383,7 @@ pub(super) fn largest_command(message: &Message) -> u64 {
 }
 
 /// Refuses the data of an entry that fits in no envelope. Such an entry would never reach the
-/// followers, and would block all later ones.
+/// followers, and would block all later entries. The error names the data as `argument`.
 pub(super) fn check_entry_size(argument: &'static str, bytes: u64, bytes_max: u64) -> Result<()> {
     if bytes > bytes_max {
         let reason = format!(

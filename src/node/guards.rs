@@ -88,6 +88,7 @@ pub(super) fn accepts_empty_probe(progress: &Progress, response: &Message) -> bo
         && !response.reject
         && progress.state == ProgressState::Probe
         && response.index <= progress.matched
+        // The current probe names the entry before `next_idx`, so a lower index does not answer it.
         && response.index + 1 >= progress.next_idx
 }
 

@@ -14,7 +14,8 @@ use super::{DurableNode, guards};
 use crate::error::{ErrorKind, Result};
 
 impl<M: StateMachine> DurableNode<M> {
-    /// Handles an envelope, and then the appends that have overtaken it.
+    /// Handles an envelope. Then handles the appends that had arrived too early, as far as the log
+    /// now has the entries before them.
     pub(super) fn receive(&mut self, envelope: Envelope) -> Result<()> {
         // A heartbeat may ask for digests of the applied changes, and its response may bring them.
         let digests = &self.state.applier.digests;
@@ -24,39 +25,44 @@ impl<M: StateMachine> DurableNode<M> {
                 .compare(&self.raw.raft, &envelope, digests, &mut self.state.metrics);
         }
 
-        let sender = envelope.sender;
+        let sender_report = envelope.sender;
         match envelope.transfer {
             Some(header) => {
-                if let Some(snapshot) = self.receive_transfer(envelope.message, &header, sender)? {
-                    self.step_raft(snapshot, sender);
+                if let Some(snapshot) =
+                    self.receive_transfer(envelope.message, &header, sender_report)?
+                {
+                    self.step_raft(snapshot, sender_report);
                 }
             }
-            None => self.receive_message(envelope.message, sender)?,
+            None => self.receive_message(envelope.message, sender_report)?,
         }
 
         while let Some(append) = self
             .early_appends
             .take_next(|| self.raw.raft.raft_log.last_index())
         {
-            self.receive_message(append, sender)?;
+            // The report may be from another sender, but it is not used for an append.
+            self.receive_message(append, sender_report)?;
         }
         Ok(())
     }
 
-    /// Handles a message of the [transfer](super::snapshot) of a snapshot. Returns the
-    /// `MsgSnapshot` once raft-rs may see it. A snapshot that does not fit on the disk is dropped.
+    /// Handles an offer, a request or a chunk in the [transfer](super::snapshot) of a snapshot.
+    /// Returns the `MsgSnapshot` for raft-rs once its data is complete, or if raft-rs needs no
+    /// data. Drops a message of another term, and a snapshot that does not fit on the disk.
     fn receive_transfer(
         &mut self,
         message: Message,
         header: &TransferHeader,
-        sender: Report,
+        sender_report: Report,
     ) -> Result<Option<Message>> {
         let raft = &mut self.raw.raft;
         if message.term != raft.term {
             return Ok(None);
         }
 
-        // Heartbeats can wait behind a whole window of chunks, so each chunk counts as one.
+        // Heartbeats can wait behind a whole window of chunks, so each of the leader's messages
+        // resets the election timer, as a heartbeat does.
         if message.from == raft.leader_id {
             raft.election_elapsed = 0;
         }
@@ -72,7 +78,7 @@ impl<M: StateMachine> DurableNode<M> {
             }
             TransferStep::Request => {
                 self.followers
-                    .record_request(raft, message.from, header, sender);
+                    .record_request(raft, message.from, header, sender_report);
                 Ok(None)
             }
         };
@@ -90,7 +96,10 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
-    fn receive_message(&mut self, mut message: Message, sender: Report) -> Result<()> {
+    ///
+    /// Fails if the message proves that this node has lost acknowledged entries, or if the check of
+    /// the disk space fails for another reason than a full disk.
+    fn receive_message(&mut self, mut message: Message, sender_report: Report) -> Result<()> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             self.identity.record_loss(raft.store(), message.commit);
@@ -139,18 +148,19 @@ impl<M: StateMachine> DurableNode<M> {
                 self.early_appends.insert(message.clone());
             }
             MessageType::MsgAppend => skip_committed(&mut message, raft.raft_log.committed),
-            MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
+            MessageType::MsgHeartbeat => self.space.leader_space = sender_report.space,
             _ => {}
         }
 
-        self.step_raft(message, sender);
+        self.step_raft(message, sender_report);
         Ok(())
     }
 
-    /// Passes a message to raft-rs, and updates the parts of the node that follow its messages.
-    fn step_raft(&mut self, message: Message, sender: Report) {
+    /// Passes a message to raft-rs by way of `Followers::step`. Also keeps the membership data that
+    /// comes with a snapshot, and notices when a joined node has caught up for the first time.
+    fn step_raft(&mut self, message: Message, sender_report: Report) {
         self.membership_data.receive(&message);
-        self.followers.step(&mut self.raw, message, sender);
+        self.followers.step(&mut self.raw, message, sender_report);
         self.election.first_catch_up.update(&self.raw.raft);
     }
 }

@@ -164,8 +164,9 @@ impl NodeConfig {
         MEMBERSHIP_DATA_BYTES_MAX.min(self.command_bytes_max() / 4)
     }
 
-    /// Returns the most bytes of entries that share an envelope. raft-rs does not count the tag and
-    /// the length before each entry, which add up to half of the size of tiny entries.
+    /// Returns the most bytes of entries that share an envelope, as raft-rs counts them. The limit
+    /// is only half of an envelope, because raft-rs does not count the protobuf tag and length
+    /// before each entry. These can add half as much again to a tiny entry.
     fn batch_bytes_max(&self) -> u64 {
         self.command_bytes_max() / 2
     }

@@ -68,6 +68,8 @@ impl<M: StateMachine> DurableNode<M> {
             space: self.space.free(),
             applied_index: self.state.index(),
         };
+        // The outbox has the requests and responses for the comparison of digests, which travel
+        // with heartbeats and their responses.
         let mut outbox = std::mem::take(&mut self.comparison.outbox);
         let mut wrap = |message, transfer: Option<TransferHeader>| {
             let mut envelope = Envelope {
@@ -117,6 +119,7 @@ impl<M: StateMachine> DurableNode<M> {
 
         handover::end_requests(&self.raw.raft, &mut self.requests);
 
+        // A snapshot that is being sent keeps its disk space, so a new snapshot may have to wait.
         self.state.has_open_snapshot = self.followers.has_open_snapshot();
         self.state
             .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))?;
@@ -129,7 +132,8 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Handles Readies until there is none.
+    /// Acknowledges the background writes that have become durable, and then handles Readies until
+    /// raft-rs has no more.
     pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
         self.writes.acknowledge_durable(&mut self.raw, send)?;
 
@@ -142,7 +146,8 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Passes the postponed work to raft-rs, and returns whether raft-rs has a Ready.
+    /// Passes the postponed work to raft-rs: a campaign, a handover, a `ReadIndex` request, and the
+    /// sending of entries. Returns whether raft-rs then has a Ready.
     fn prepare_ready(&mut self) -> bool {
         self.election
             .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
@@ -170,6 +175,8 @@ impl<M: StateMachine> DurableNode<M> {
             return;
         }
 
+        // A handover does not help while RocksDB's compaction of the machine's rows is pending,
+        // because the other members are about to need such a compaction too.
         let is_full =
             self.space.is_persistently_full(raft) && !self.state.awaits_compaction_of_rows();
         let reason = if is_full {
@@ -242,7 +249,8 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Returns whether the node has a waker, and the Ready nothing but commands to make durable.
+    /// Returns whether the node may continue before this Ready is durable. That requires a waker,
+    /// capacity in the write queue, and a Ready that stores only commands and their commit index.
     fn may_write_in_background(&self, ready: &Ready) -> bool {
         let raft = &self.raw.raft;
         if !self.writes.accepts(raft.store(), ready) {
@@ -252,10 +260,11 @@ impl<M: StateMachine> DurableNode<M> {
         let stored = raft.store().hard_state();
         let changes_vote = stored.term != raft.term || stored.vote != raft.vote;
         let has_snapshot = !ready.snapshot().is_empty() || self.receiver.has_staged();
-        let changes_members = ready.entries().iter().any(is_conf_change)
-            || commits_change(raft, ready)
-            || self.election.first_catch_up == FirstCatchUp::Unwritten;
-        !changes_vote && !has_snapshot && !changes_members
+        let changes_members =
+            ready.entries().iter().any(is_conf_change) || commits_change(raft, ready);
+        // The Ready that ends the first catch-up of a joined node also stores its identity.
+        let changes_identity = self.election.first_catch_up == FirstCatchUp::Unwritten;
+        !changes_vote && !has_snapshot && !changes_members && !changes_identity
     }
 
     /// Writes a Ready, atomically with the records of the node that depend on it. Waits for this
@@ -263,8 +272,9 @@ impl<M: StateMachine> DurableNode<M> {
     fn write_ready(&mut self, ready: &Ready) -> Result<()> {
         let raft = &self.raw.raft;
 
-        // The node has two handles of its storage. That of raft-rs takes the data of a snapshot for
-        // a reference to a staged file, and that of the state takes it for the data itself.
+        // A snapshot that has arrived in chunks holds only a reference to its staged file. The
+        // storage handle of raft-rs expects such a reference, while `state.storage` expects the
+        // data itself.
         let mut batch = match self.receiver.take_staged(ready.snapshot()) {
             Some(file) => raft.store().batch().staged_snapshot(file),
             None => self.state.storage.batch(),
@@ -299,8 +309,8 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Applies the committed entries, but stops before a change that the [`Departure`] delays.
-    /// Returns whether it has applied any entry.
+    /// Applies the committed entries and ends their requests, but stops before a change that the
+    /// [`Departure`] delays. Returns whether it has applied any entry.
     fn apply_committed(&mut self) -> Result<bool> {
         let mut entries = std::mem::take(&mut self.unapplied_entries);
         let mut applied_count = 0;
@@ -330,7 +340,9 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(applied_count > 0)
     }
 
-    /// Applies a committed configuration change to raft-rs, and ends its request if it is complete.
+    /// Applies a committed configuration change to raft-rs and to the node's own records, and syncs
+    /// its commit together with its membership data. Ends the request if the change is complete. A
+    /// node that has lost its vote steps down.
     fn apply_change(&mut self, entry: &Entry) -> Result<()> {
         // This is the last chance to send the commit to a node that the change removes.
         self.followers.replicate(&mut self.raw.raft);
@@ -382,7 +394,8 @@ fn is_append_response(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgAppendResponse
 }
 
-/// Returns whether a Ready commits a configuration change.
+/// Returns whether a Ready stores a new hard state, whose commit index covers a configuration
+/// change that is already in the store but not applied yet.
 fn commits_change(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> bool {
     let indexes_to_apply = raft.raft_log.applied + 1..=raft.raft_log.committed;
     ready.hs().is_some()

@@ -86,19 +86,23 @@ impl<M: StateMachine> DurableNode<M> {
             ownership::record_families(families, &mut identity)?;
         }
 
+        // The machine's initial state becomes the first snapshot. An `Attempt` serves to watch or
+        // cancel the writing of a snapshot, which is not needed here.
         let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
-        let snapshot = applier.stage_snapshot(&storage, &metadata, &Attempt::default())?;
+        let unobserved_attempt = Attempt::default();
+        let snapshot = applier.stage_snapshot(&storage, &metadata, &unobserved_attempt)?;
 
-        let data = &config.initial_membership_data;
-        identity.origin = initial_origin(
-            reference_of(&snapshot.record).data_crc,
-            &members.voters,
-            data,
-        );
+        // The origin is a fingerprint of the arguments on which the initial members must agree.
+        // Each envelope carries it, and a node refuses the envelopes of another origin.
+        let state_checksum = reference_of(&snapshot.record).data_crc;
+        let membership_data = &config.initial_membership_data;
+        identity.origin = initial_origin(state_checksum, &members.voters, membership_data);
 
+        // Store the identity, the snapshot and the membership data in one atomic write.
         let batch = identity.batch(&storage).bootstrap_from(snapshot);
-        MembershipData::default()
-            .replace_in(batch, BOOTSTRAP_INDEX, data)
+        let no_former_data = MembershipData::default();
+        no_former_data
+            .replace_in(batch, BOOTSTRAP_INDEX, membership_data)
             .write()?;
         DurableNode::start(storage, config, applier, identity, "bootstrap")
     }
@@ -192,6 +196,8 @@ impl<M: StateMachine> DurableNode<M> {
         // write marks the store, which from now on refuses every start except `recover`.
         former_identity.is_recovering = true;
         commit_all(&storage, &former_identity)?;
+
+        // The new membership data gets the last index, which must exceed that of the former data.
         extend_log_past(&storage, former_data.index)?;
         let end = storage.log_range().end;
         log::debug!("node {} recovers the entries before {end}", identity.node);
@@ -228,6 +234,7 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Brings the machine to the stored applied index, stores the identity, and starts the node.
+    /// `kind` is the name of the public function, for the debug message.
     fn start(
         storage: RaftMachineStorage,
         config: NodeConfig,
@@ -321,7 +328,9 @@ fn known_origin(checksum: u32) -> u32 {
     checksum.max(UNKNOWN_ORIGIN + 1)
 }
 
-/// Brings a machine to the stored applied index, and notes the location of its data in `identity`.
+/// Brings a machine to the stored applied index. Notes the location of its data and the families of
+/// a `RowMachine` in `identity`, which the caller has to store. Refuses a change of these families
+/// that would lose rows.
 fn resume_machine<M: StateMachine>(
     storage: &RaftMachineStorage,
     config: &NodeConfig,

@@ -35,8 +35,8 @@ use crate::storage::{RaftMachineStorage, SnapshotRequest};
 /// The bytes of applied entries between two checks of the free disk space.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// A leader reclaims space early unless a proposal would fit that has the size of its dispensable
-/// entries, divided by this number.
+/// `reclaim_ahead` divides the size of the entries that only nonessential members need by this
+/// number. It compacts the log unless a proposal of the resulting size would fit.
 const LOOKAHEAD_DIVISOR: u64 = 8;
 
 /// The machine and the configuration that result from the entries up to `index`.
@@ -83,7 +83,8 @@ pub(super) struct AppliedState<M> {
 }
 
 impl<M: StateMachine> AppliedState<M> {
-    /// Creates the state at the stored applied index, which the machine must have reached.
+    /// Creates the state at the stored applied index, which the machine must have reached. Also
+    /// registers it with the storage as the producer of snapshots.
     pub(super) fn new(
         storage: &RaftMachineStorage,
         config: &NodeConfig,
@@ -133,7 +134,8 @@ impl<M: StateMachine> AppliedState<M> {
         self.index
     }
 
-    /// Records the entries that the followers need, and advances the timers of the space checks.
+    /// Records the entries that the followers need, advances the timers of the space checks, and
+    /// updates the size of a `RowMachine`.
     pub(super) fn tick(&mut self, needed: NeededIndexes) {
         self.needed = needed;
         self.lacks_space_for_second_snapshot = false;
@@ -169,7 +171,8 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(())
     }
 
-    /// Continues from a received snapshot, which the store has installed.
+    /// Replaces the machine's state, the members and the applied index by those of a received
+    /// snapshot, which the store has installed. Cancels a running job.
     pub(super) fn restore(&mut self) -> Result<()> {
         // A running job has an older state, which the store would refuse.
         if let Some(job) = &self.job {
@@ -190,7 +193,8 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(())
     }
 
-    /// Deletes the stored snapshot if the data is in the store, so that the next one has its space.
+    /// Deletes the stored snapshot to free its disk space, if the machine keeps its data in the
+    /// store. A restart then does not need the snapshot, and the node can create another.
     pub(super) fn discard_redundant_snapshot(&self) -> Result<()> {
         match self.storage.snapshot_metadata() {
             Some(snapshot) if self.applier.is_in_store() => {
@@ -261,6 +265,8 @@ impl<M: StateMachine> AppliedState<M> {
     /// the snapshot of a running job.
     fn compact_if_due(&mut self, first_needed: impl Fn() -> Option<u64>) -> Result<()> {
         let has_job_ended = std::mem::take(&mut self.has_job_ended);
+        // Complete the compaction that has waited for a job, even if the next job has already
+        // begun.
         if self.job.is_some() && !has_job_ended {
             return Ok(());
         }
@@ -322,9 +328,10 @@ impl<M: StateMachine> AppliedState<M> {
             .first_index_within(self.retention.bytes() / 2)
     }
 
-    /// Reclaims space before the first proposal is refused, if the log is kept for a member that is
-    /// not [essential](super::replication::catch_up). The space of a compaction takes a while to
-    /// return, and such a member must not hold up the group.
+    /// Compacts the log before the disk is full enough to refuse a proposal, if entries are kept
+    /// only for members that are not [essential](super::replication::catch_up): members that lag,
+    /// and that no majority needs. The space of a compaction takes a while to return, and such a
+    /// member must not hold up the group.
     pub(super) fn reclaim_ahead(&mut self) -> Result<()> {
         let bytes_from =
             |index: Option<u64>| index.map_or(0, |index| self.retention.bytes_from(index));
@@ -384,8 +391,9 @@ impl<M: StateMachine> AppliedState<M> {
             .may_outgrow(self.bytes_since_compaction)
     }
 
-    /// Returns whether the node can create a snapshot now. It cannot while the machine's data is
-    /// ahead of the applied entries, because the configuration at that index is unknown.
+    /// Returns whether the node can begin a snapshot now: it has an applied state, and neither a
+    /// back-off nor a job is running. After a start, external data can be ahead of the applied
+    /// entries. That prevents a snapshot too, because the configuration at its index is unknown.
     fn may_snapshot(&self) -> bool {
         self.index > 0
             && self.applier.index <= self.index
@@ -399,7 +407,8 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(snapshot_metadata(self.index, term, &self.members))
     }
 
-    /// Raises the stored applied index to that of the machine, without a job or a postponement.
+    /// Raises the stored applied index to the machine's index before it returns. If that takes a
+    /// snapshot, the call writes it on this thread, and a full disk is an error.
     pub(super) fn make_durable(&mut self) -> Result<()> {
         if self
             .applier
@@ -415,6 +424,7 @@ impl<M: StateMachine> AppliedState<M> {
     }
 
     /// Starts a job if the machine can freeze its state, and otherwise stores a snapshot at once.
+    /// Discards a redundant snapshot first. The caller must have checked `may_snapshot`.
     fn begin_snapshot(&mut self) -> Result<()> {
         let metadata = self.metadata()?;
         self.discard_redundant_snapshot()?;
@@ -512,7 +522,7 @@ impl<M: StateMachine> AppliedState<M> {
     }
 
     /// Deletes the entries before the index `first` that neither a restart nor the snapshot of a
-    /// running job needs.
+    /// running job needs. Also discards the stored snapshot if the entry after it is deleted.
     fn delete_entries(&mut self, first: u64) -> Result<()> {
         let mut first = first.min(self.storage.applied_index() + 1);
         if let Some(job) = &self.job {
@@ -553,8 +563,9 @@ pub(super) fn is_storage_full(result: &Result<()>) -> bool {
         .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
 }
 
-/// Returns a [`LogRetention`] that knows the entries which were applied before this start. It uses
-/// the store's estimates of their sizes.
+/// Returns a [`LogRetention`] that knows the entries which were applied before this start. It
+/// divides them into at most `RUNS_PER_FLOOR` runs, and uses the store's estimate of each run's
+/// size.
 fn measure_log(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<LogRetention> {
     let mut first = storage.log_range().start;
     let end = storage.applied_index() + 1;

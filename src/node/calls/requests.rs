@@ -118,7 +118,8 @@ impl<T> Requests<T> {
         }
     }
 
-    /// Returns a higher number than all earlier calls.
+    /// Returns a higher number than all earlier calls. Request ids and `ReadIndex` requests share
+    /// this counter, so their numbers tell which came first.
     pub(in crate::node) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -182,7 +183,8 @@ impl<T> Requests<T> {
         Ok(())
     }
 
-    /// Counts a tick, at which this node's log is durable up to `persisted_index`.
+    /// Counts a tick, ends the requests that have timed out, and schedules a retry for unconfirmed
+    /// reads. `persisted_index` is the last durable index of this node's log.
     pub(in crate::node) fn tick(&mut self, persisted_index: u64) {
         self.ticks += 1;
         self.expire_requests();
@@ -241,6 +243,7 @@ impl<T> Requests<T> {
         }
     }
 
+    /// Ends the request that `begin_change` has kept, if there is one.
     pub(in crate::node) fn end_change(&mut self, outcome: Outcome<T>) {
         if let Some(request) = self.change.take() {
             self.ended.push((request.id, outcome));
@@ -248,14 +251,16 @@ impl<T> Requests<T> {
     }
 
     /// Ends as `Dropped` all proposals that still wait, up to and including the applied `entry`.
-    /// The successful ones are already taken, so the entries of these were replaced or skipped.
+    /// Call it after `end_command` and `begin_change` have removed the successful proposals. The
+    /// entries of the remaining proposals were replaced by another leader or skipped.
     pub(in crate::node) fn drop_through(&mut self, entry: &Entry) {
         if let Some(request) = self.take_proposal(entry) {
             self.ended.push((request.id, Outcome::Dropped));
         }
     }
 
-    /// Removes and returns the proposal of an applied entry, if this node has proposed it.
+    /// Removes and returns the proposal of an applied entry, if this node has proposed it. The
+    /// timeout of the later proposals then begins again.
     ///
     /// All earlier proposals end as `Dropped`. These include the proposals of earlier terms with a
     /// higher index: terms never decrease in a log, so they can no longer be committed.
@@ -278,8 +283,9 @@ impl<T> Requests<T> {
         None
     }
 
-    /// Ends the proposals that a received snapshot may contain. Their outcome is `Unknown`, because
-    /// a snapshot does not tell which entries it covers.
+    /// Ends the proposals up to the index of a received snapshot, and a configuration change that
+    /// waits for the end of its joint configuration. Their outcome is `Unknown`, because the
+    /// snapshot does not tell whether they have succeeded.
     pub(in crate::node) fn skip_through(&mut self, snapshot_index: u64) {
         self.end_change(Outcome::Unknown);
         self.proposals.retain(|proposal| {

@@ -93,6 +93,7 @@ impl Role {
             _ if fuse.has_stopped() => Role::Stopped,
             StateRole::Leader => Role::Leader,
             StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            // In raft-rs, only voters are promotable, and `prs` has all members.
             StateRole::Follower if raft.promotable() => Role::Follower,
             StateRole::Follower if raft.prs().get(raft.id).is_some() => Role::Learner,
             StateRole::Follower => Role::NonMember,

@@ -48,12 +48,13 @@ pub(in crate::node) struct Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Wraps a machine. Refuses external data that is ahead of the log, because such data cannot
-    /// stem from this log.
+    /// Wraps a machine, and claims the column families of a `RowMachine` for its exclusive use.
+    /// Refuses external data that is ahead of the log, because such data cannot stem from this log.
     pub(in crate::node) fn new(machine: M, storage: &RaftMachineStorage) -> Result<Self> {
         let location = machine.location();
         let index = match location {
             DataLocation::External { applied_index } => applied_index,
+            // The data counts as empty until `resume` has found or restored it.
             DataLocation::Memory | DataLocation::Store => 0,
         };
 
@@ -103,7 +104,9 @@ impl<M: StateMachine> Applier<M> {
             let applied = storage.applied_index();
             let restored_index = storage.metadata(RESTORED_RECORD)?;
 
-            // By invariant 2, the data is complete in every other case, and needs no restore.
+            // An interrupted restore leaves a snapshot at the applied index that the record does
+            // not name. Otherwise the data is complete, and raising `index` makes `restore` below
+            // skip the snapshot.
             let is_restore_incomplete = has_snapshot_at(storage, applied)
                 && restored_index != Some(applied.to_be_bytes().into());
             if !is_restore_incomplete {
@@ -174,7 +177,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Applies the commands among `entries` that the data lacks, and passes each output to
-    /// `on_output`.
+    /// `on_output`. If the data is in the store, also records the digests of the changes, and
+    /// writes the changes together with the applied index and `members`.
     ///
     /// Only the last entry may be a configuration change. `members` is the configuration after it.
     pub(in crate::node) fn apply(
@@ -231,7 +235,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Encodes the state as a snapshot that is not stored yet.
+    /// Encodes the state as a snapshot that is not stored yet. `attempt` counts the written bytes.
     pub(in crate::node) fn stage_snapshot(
         &self,
         storage: &RaftMachineStorage,
@@ -279,8 +283,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(())
     }
 
-    /// Raises the stored applied index to that of the data, so that a restart needs no earlier
-    /// entry. Returns `false` if only a snapshot can do that.
+    /// Raises the stored applied index to the index of the data, so that a restart needs no earlier
+    /// entry. `members` is the configuration at that index. Returns `false` if only a snapshot can
+    /// raise the index, and notes that in `size` for the timing of later compactions.
     pub(in crate::node) fn try_store_applied_index(
         &mut self,
         storage: &RaftMachineStorage,

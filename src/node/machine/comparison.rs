@@ -64,6 +64,7 @@ struct Member {
     difference: Option<Difference>,
     /// The first differing entries since the last log message.
     unlogged: Option<RangeInclusive<u64>>,
+    /// The ticks until a further difference of this member may be logged.
     log_pause_ticks: usize,
 }
 
@@ -136,7 +137,8 @@ impl Comparison {
         }
     }
 
-    /// Compares the checkpoints of an envelope with those of this node, and reports the results.
+    /// Compares the checkpoints of an envelope with this node's checkpoints, and records, counts
+    /// and logs the differences. Skips the intervals for which this node has no digest.
     pub(in crate::node) fn compare(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
@@ -151,21 +153,22 @@ impl Comparison {
 
         let checkpoints = &envelope.checkpoints;
         for (start, end) in checkpoints.iter().zip(checkpoints.iter().skip(1)) {
-            // Responses can overlap, and the transport can repeat them.
-            let known_index = member.compared_index.max(start.index);
-            if end.index <= known_index {
+            // Count each interval only once, although responses can overlap or be repeated.
+            let counted_index = member.compared_index.max(start.index);
+            if end.index <= counted_index {
                 continue;
             }
-            let Some(digest) = digests.between(start.index, end.index) else {
+            let Some(own_digest) = digests.between(start.index, end.index) else {
                 continue;
             };
 
-            let intervals = (end.index - known_index) / INTERVAL_LEN;
+            let intervals = (end.index - counted_index) / INTERVAL_LEN;
             member.compared_index = end.index;
             self.compared_intervals += intervals;
             metrics.count_compared_intervals(intervals);
 
-            if digest != end.sum.wrapping_sub(start.sum) {
+            let member_digest = end.sum.wrapping_sub(start.sum);
+            if own_digest != member_digest {
                 let difference = member.record_difference(id, start.index + 1..=end.index);
                 metrics.count_difference(id, &difference.first);
             }

@@ -50,8 +50,9 @@ struct FamilyChanges {
 }
 
 impl FamilyChanges {
-    /// Replaces each short deleted range by deletions of its keys, and returns the size of these.
-    /// Also updates the reader's cache of the ranges without rows, which scans skip.
+    /// Replaces short deleted ranges by deletions of their keys, until these deletions have reached
+    /// `WRITE_BYTES`, and returns their size. Also updates the reader's cache of the ranges without
+    /// rows, which scans skip.
     ///
     /// Both are safe only if the family has no other writer. Otherwise it has no such cache, and
     /// the call does nothing.
@@ -90,7 +91,7 @@ impl FamilyChanges {
     }
 }
 
-/// Shortens ranges so that each of their keys is in only one of them.
+/// Returns sorted, disjoint and nonempty ranges that cover the same keys as `ranges`.
 fn without_overlaps(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_by(|a, b| a.start.cmp(&b.start));
 
@@ -211,7 +212,7 @@ impl Changes {
         let write = || batch.write_unsynced();
         let result = store.storage.store().with_space(bytes as u64, write);
 
-        // The cache already has the ranges that the write has failed to delete.
+        // `prepare` has cached the deleted ranges as empty, which is wrong after a failed write.
         if result.is_err()
             && let Some(cache) = store.reader.cache
         {
@@ -342,8 +343,8 @@ impl<'a> Context<'a> {
         self.current_changes.families.keys().map(String::as_str)
     }
 
-    /// Returns the digest of this call's changes as the machine has made them, however they are
-    /// written later.
+    /// Returns the digest of this call's changes. A deleted range is hashed as a range, even if it
+    /// is later written as deletions of single keys.
     pub(super) fn digest(&self) -> u64 {
         let mut digest = 0_u64;
         for (family, changes) in &self.current_changes.families {
@@ -386,7 +387,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Prepares the context for the command at `index`. The previous command must have succeeded.
+    /// Prepares the context for the command at `index`, and writes the changes of the earlier
+    /// commands if they have reached `WRITE_BYTES`. The previous command must have succeeded.
     pub(super) fn advance(&mut self, index: u64) -> Result<()> {
         self.index = index;
         self.current_changes.move_to(self.earlier_changes.get_mut());
@@ -406,7 +408,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Writes the remaining changes atomically with `batch`.
+    /// Writes the remaining changes atomically with `batch`. A context that allows no changes
+    /// writes nothing, not even `batch`.
     pub(in crate::node) fn finish(mut self, batch: Batch<'_>) -> Result<()> {
         if self.write_mode == WriteMode::Refused {
             return Ok(());

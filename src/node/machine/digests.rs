@@ -39,12 +39,13 @@ impl ChangeHasher {
         hash_pair(self.seed, key, value)
     }
 
-    /// Returns the hash of the deletion of a range. Its seed distinguishes it from a put.
+    /// Returns the hash of the deletion of a range. The inverted seed distinguishes it from a put.
     pub(in crate::node) fn range(&self, range: &KeyRange) -> u64 {
         hash_pair(!self.seed, &range.start, range.end.as_deref())
     }
 }
 
+/// Hashes `first`, and then `second`, if there is one, with the first hash as its seed.
 fn hash_pair(seed: u64, first: &[u8], second: Option<&[u8]>) -> u64 {
     let hash = xxh3_64_with_seed(first, seed);
     second.map_or(hash, |second| xxh3_64_with_seed(second, hash))
@@ -67,6 +68,7 @@ pub(in crate::node) struct Digests {
     sum: u64,
     /// The index of the first checkpoint, if there is one.
     first_index: u64,
+    /// The sum at each checkpoint, from `first_index` on in steps of `INTERVAL_LEN` entries.
     sums: VecDeque<u64>,
 }
 
@@ -107,7 +109,8 @@ impl Digests {
         self.sums.push_back(self.sum);
     }
 
-    /// Returns the index of the first checkpoint from `index` on, if a whole interval follows it.
+    /// Returns `index`, or the index of the oldest checkpoint if that is higher. Returns `None`
+    /// unless a complete interval begins there.
     pub(super) fn next_interval_start(&self, index: u64) -> Option<u64> {
         let start = index.max(self.first_index);
         let end = start.checked_add(INTERVAL_LEN)?;
@@ -115,22 +118,25 @@ impl Digests {
         is_complete.then_some(start)
     }
 
-    /// Returns the digest of the entries after the checkpoint `start`, through the one at `end`.
+    /// Returns the digest of the entries in `start + 1..=end`, or `None` unless this node has a
+    /// checkpoint at both `start` and `end`.
     pub(super) fn between(&self, start: u64, end: u64) -> Option<u64> {
         let start = self.checkpoint(start)?;
         let end = self.checkpoint(end)?;
         Some(end.sum.wrapping_sub(start.sum))
     }
 
-    /// Returns evenly spread checkpoints from `index` to the last one, which fit in an envelope.
+    /// Returns at most `SENT_CHECKPOINTS_MAX` evenly spread checkpoints, from `next_interval_start`
+    /// of `index` to the newest checkpoint. The result is empty if no complete interval follows.
     pub(super) fn sample_from(&self, index: u64) -> Vec<Checkpoint> {
         let Some(start) = self.next_interval_start(index) else {
             return Vec::new();
         };
 
-        // Divide the intervals into nearly equal parts. Their borders, including both ends, are one
-        // more than the parts.
+        // A complete interval follows `start`, so `intervals` and `parts` are at least 1.
         let intervals = (self.applied_index - start) / INTERVAL_LEN;
+
+        // Divide the intervals into nearly equal parts, which have `parts + 1` boundaries.
         let parts = intervals.min(SENT_CHECKPOINTS_MAX as u64 - 1);
         (0..=parts)
             .filter_map(|part| {

@@ -47,7 +47,8 @@ pub(in crate::node) fn check_upgrade(families: &OwnedFamilies, identity: &Identi
     Ok(())
 }
 
-/// Refuses to add a family that the identity of another group names.
+/// Refuses a newly added family if the stored identity of another group names it. This node's own
+/// stored identity cannot match, because it lacks the added families.
 fn check_stopped_owners(families: &OwnedFamilies, identity: &Identity) -> Result<()> {
     // An ordinary restart must not depend on the records of other groups, which may be corrupt.
     let added = added_families(families, identity);

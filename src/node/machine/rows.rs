@@ -117,7 +117,8 @@ impl<M: RowMachine> StateMachine for M {
     fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Self::Output> {
         let output = RowMachine::apply(self, command, context)?;
 
-        // No snapshot would have such a change, so the replicas would diverge.
+        // A snapshot covers only the machine's families, so a change of any other family would make
+        // the replicas diverge.
         let families = self.families();
         if let Some(other) = context
             .changed_families()
@@ -205,10 +206,10 @@ fn write_rows(
     Ok(encoder.finish()?)
 }
 
-/// Deletes all rows of these families. Also compacts them to free their disk space, unless there is
-/// plenty for the rows of the stored snapshot.
+/// Deletes all rows of these families, in preparation for a restore of the stored snapshot. Also
+/// compacts the families to free their disk space, unless the disk has plenty for the new rows.
 pub(in crate::node) fn clear(storage: &RaftMachineStorage, families: &[String]) -> Result<()> {
-    /// Even the tiniest rows take less than this multiple of their snapshot.
+    /// Restored rows take less than this multiple of their snapshot's size, even if they are tiny.
     const PLENTY_FACTOR: u64 = 16;
 
     let mut batch = storage.batch();

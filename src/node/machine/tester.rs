@@ -47,7 +47,7 @@ pub struct MachineTester<M> {
     storage: Option<RaftMachineStorage>,
     /// The index of the last command or restore.
     index: u64,
-    /// Whether the machine has had the `reload` of its start.
+    /// Whether the tester has called `reload` for the first time, as a node does at its start.
     is_started: bool,
 }
 

@@ -21,6 +21,8 @@ pub(in crate::node) fn validate<S: Storage>(
     context: Vec<u8>,
 ) -> Result<ConfChangeV2> {
     let invalid = |reason: &str| Err(Error::invalid("changes", reason));
+    // `has_pending_conf` is also true on a new leader until it has applied the entries of earlier
+    // terms. Only a joint configuration has outgoing voters.
     if raft.has_pending_conf() || !members.voters_outgoing.is_empty() {
         return Err(Error::busy(
             "an election or an earlier configuration change is incomplete",
@@ -69,7 +71,8 @@ pub(in crate::node) fn validate<S: Storage>(
     Ok(change)
 }
 
-/// Returns the configuration change in an entry, or `None` for a normal or undecodable entry.
+/// Returns the configuration change in an entry, or `None` for a normal or undecodable entry. A
+/// change in the older format is converted, without its context.
 pub(in crate::node) fn decode(entry: &Entry) -> Option<ConfChangeV2> {
     match entry.get_entry_type() {
         EntryType::EntryNormal => None,

@@ -50,8 +50,9 @@ impl MembershipData {
         })
     }
 
-    /// Adds `bytes` to a batch as the first value of a new cluster, in place of this stored value.
-    /// Adds nothing if there is neither a value to replace nor one to store.
+    /// Adds a write to `batch` that stores `bytes` at `index`, as the first value of a new cluster.
+    /// `self` is the value that the store has now. If that is unset and `bytes` is empty, the batch
+    /// is returned unchanged.
     pub(in crate::node) fn replace_in<'a>(
         &self,
         batch: Batch<'a>,
@@ -95,8 +96,8 @@ impl MembershipData {
 ///    a node that has passed a change without its value or a later one.
 pub(in crate::node) struct MembershipRecord {
     stored: MembershipData,
-    /// The newest value of the snapshots that raft-rs has got since the last stored one. raft-rs
-    /// may have ignored that snapshot, but each value that a node sends is committed.
+    /// The newest value that has arrived with a snapshot since a Ready last stored a snapshot. It
+    /// is valid even if raft-rs has ignored its snapshot, because nodes send only committed values.
     received: MembershipData,
     bytes_max: u64,
 }
@@ -166,7 +167,9 @@ impl MembershipRecord {
         }
     }
 
-    /// Writes the batch of a Ready, with the value of its snapshot if that is newer.
+    /// Writes the batch of a Ready. If the Ready has a snapshot, the write includes the received
+    /// value, unless the stored value is as new. The node has checked the disk space before raft-rs
+    /// accepted the Ready's contents, so the write does not check it again.
     pub(in crate::node) fn write_ready(&mut self, batch: Batch<'_>, ready: &Ready) -> Result<()> {
         if ready.snapshot().is_empty() {
             return batch.write_unchecked();
@@ -176,7 +179,8 @@ impl MembershipRecord {
         self.write_with(value, batch, Batch::write_unchecked)
     }
 
-    /// Passes `batch` to `write` in any case, and adds `value` to it if that has the higher index.
+    /// Writes `batch` with the function `write`. If `value` is newer than the stored value, it
+    /// becomes a part of that write, and then replaces `stored`.
     fn write_with<'a>(
         &mut self,
         value: MembershipData,

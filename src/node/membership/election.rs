@@ -164,7 +164,8 @@ impl Election {
         }
     }
 
-    /// Returns whether this node may respond to a request for a vote or a pre-vote.
+    /// Returns whether this node may respond to a request for a vote or a pre-vote, by the module's
+    /// rules for lost stores. Logs a warning if it may not.
     pub(in crate::node) fn may_vote<S: Storage>(&self, raft: &Raft<S>, request: &Message) -> bool {
         // A node knows no members before its first snapshot. `first_catch_up` does not cover that
         // case if the node has adopted its store instead of joining.
@@ -186,8 +187,9 @@ impl Election {
     }
 }
 
-/// Advances the clock of a node that must not campaign, and forgets a silent leader. raft-rs
-/// does that only at a campaign, so a removed learner would name its last leader forever.
+/// Advances the clock of a node that must not campaign, and forgets a leader that has been silent
+/// for two election timeouts. raft-rs forgets a silent leader only at a campaign, so a removed
+/// learner would name its last leader forever.
 fn tick_without_campaign(raft: &mut Raft<RaftMachineStorage>) {
     raft.election_elapsed += 1;
     if raft.election_elapsed >= 2 * raft.election_timeout() {

@@ -45,7 +45,8 @@ pub(in crate::node) fn begin(
     Ok(())
 }
 
-/// Ends the requests for a handover once its result is known.
+/// Ends the requests for a handover once its result is known. A handover has succeeded when another
+/// node leads, and this node has applied an entry of that leader's term.
 pub(in crate::node) fn end_requests<T>(
     raft: &Raft<RaftMachineStorage>,
     requests: &mut Requests<T>,
@@ -91,7 +92,9 @@ impl Departure {
         }
     }
 
-    /// Returns whether the leader has to wait before it applies a committed configuration change.
+    /// Returns whether the leader has to wait before it applies the committed configuration change
+    /// `entry`. Only a change that takes the leader's vote causes a wait, which lasts until a
+    /// successor can take over, or for at most `DEPARTURE_ELECTIONS` election timeouts.
     ///
     /// After `false`, the caller must apply the entry at once, because this call may have told a
     /// successor to campaign.
@@ -108,6 +111,7 @@ impl Departure {
         };
 
         let last_index = raft.raft_log.last_index();
+        // Every node has space for votes, so even one with a full disk qualifies.
         let successor = followers.successor(raft, &voters, SpaceFor::Votes);
         let can_hand_over = majority_knows_commit(raft, &voters, entry.index)
             && raft.raft_log.committed == last_index

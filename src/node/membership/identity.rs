@@ -121,7 +121,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Checks that the store, whose id is `store_id`, is still the one that the cluster knows.
+    /// Refuses a store whose recovery is incomplete, or whose present `store_id` differs from the
+    /// id in this record. Such a store can lack entries or votes that the cluster relies on.
     pub(crate) fn check_store(&self, store_id: &[u8]) -> Result<()> {
         let reason = if self.is_recovering {
             "its recovery is incomplete; repeat DurableNode::recover"

@@ -35,7 +35,8 @@ pub(in crate::node) struct DeferredReady {
 }
 
 impl DeferredReady {
-    /// Reports the durable Ready to raft-rs, which may commit more entries, and to the leader.
+    /// Reports the durable Ready to raft-rs, which may commit more entries, and sends the responses
+    /// that have waited for it.
     pub(super) fn acknowledge(
         self,
         raw: &mut RawNode<RaftMachineStorage>,
@@ -58,8 +59,9 @@ struct PendingWrite {
 }
 
 impl PendingWrite {
-    /// Returns whether the other voters were several times as fast. Equal disks can differ by a
-    /// factor of two, because a write may just miss a sync, and by one tick of rounding.
+    /// Returns whether this write has taken over three times as long as the other voters needed to
+    /// commit its entries. The margin keeps equal disks from counting: they can differ by a factor
+    /// of two, because a write may just miss a sync, and by one tick of rounding.
     fn is_outrun(&self) -> bool {
         self.ticks > 3 * self.uncommitted_ticks + 1
     }
@@ -103,7 +105,8 @@ impl PendingWrites {
             return;
         };
 
-        // The former waker may have got a wake that the caller no longer waits for.
+        // Wake the new waker if writes have already completed. Their wake went to the former waker,
+        // for which the caller may no longer wait.
         let mut completions = completions.lock();
         completions.waker.clone_from(&waker);
         let has_work = completions.count > 0;
@@ -160,13 +163,14 @@ impl PendingWrites {
         Ok(())
     }
 
-    /// Keeps the work of the newest Ready for the end of all pending writes, or returns it if there
-    /// are none.
+    /// Attaches the work of the newest Ready to the newest pending write, so that it waits for all
+    /// pending writes. If no write is pending, returns the work for the caller to do at once.
     pub(super) fn defer(&mut self, ready: DeferredReady) -> Option<DeferredReady> {
         let Some(newest) = self.writes.back_mut() else {
             return Some(ready);
         };
 
+        // Reporting a Ready to raft-rs as durable also covers all Readies with lower numbers.
         newest.deferred.number = ready.number;
         newest.deferred.responses.extend(ready.responses);
         None
@@ -229,11 +233,13 @@ impl PendingWrites {
     pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
         self.has_send_turn = true;
 
-        // Only a leader that is not handing over has a slowness. It exceeds its limit for at most a
-        // tick, so that a disk which has recovered causes no later handover.
+        // Only a leader that is not handing over has a slowness.
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
             self.slowness = 0;
         }
+
+        // Cut the slowness back to its limit, so that a disk which has recovered causes no later
+        // handover.
         self.slowness = self.slowness.min(slowness_max(raft)).saturating_sub(1);
 
         // A completed write waits only for the caller, which says nothing about the disk.
@@ -263,8 +269,9 @@ impl PendingWrites {
         self.writes.get(completed).map_or(0, |write| write.ticks)
     }
 
-    /// Returns whether a leader should send its new entries now. The proposals that arrive during a
-    /// sync share the next one, so they also share their messages, but wait for at most a tick.
+    /// Returns whether a leader should send its new entries now. While writes are pending, that is
+    /// the case only once after each tick or completed write. The proposals that arrive during a
+    /// sync thus share their messages, but wait for at most a tick.
     pub(super) fn take_send_turn(&mut self) -> bool {
         std::mem::take(&mut self.has_send_turn) || self.writes.is_empty()
     }
@@ -276,9 +283,11 @@ impl PendingWrites {
     }
 }
 
-/// Returns the ticks of a sync that count as slowness. The limits keep a single stall from
-/// deciding. A sync that has blocked the node counts in full, because no tick has measured the rest
-/// of it.
+/// Returns how many ticks of an outrun sync count towards the slowness.
+///
+/// The result is limited, so that a single slow sync causes no handover. The limit is normally half
+/// an election timeout. It is a whole timeout for a sync that has lasted that long, because such a
+/// sync has blocked the node, and no tick has measured the rest of it.
 fn judged_ticks(sync_ticks: usize, election_ticks: usize) -> usize {
     if sync_ticks >= election_ticks {
         election_ticks
@@ -292,15 +301,16 @@ fn slowness_max(raft: &Raft<RaftMachineStorage>) -> usize {
     POINTS_PER_OUTRUN_TICK * raft.election_timeout()
 }
 
-/// Records the result of a write on the committer's thread. One wake serves all writes of a sync.
+/// Counts a successful write, on the committer's thread. Wakes the node's caller after a failure,
+/// and after a success unless the wake for an earlier write is still unhandled.
 fn complete(completions: &Mutex<Completions>, result: &Result<()>) {
     let mut completions = completions.lock();
-    let is_woken = completions.count > 0;
+    let has_pending_wake = completions.count > 0;
     if result.is_ok() {
         completions.count += 1;
     }
 
-    if !is_woken || result.is_err() {
+    if !has_pending_wake || result.is_err() {
         let waker = completions.waker.clone();
         drop(completions);
         waker.wake();

@@ -32,7 +32,9 @@ const BACKOFF_MAX: usize = 256;
 /// The lowest indexes that the followers need from the log.
 #[derive(Clone, Copy, Default)]
 pub(in crate::node) struct NeededIndexes {
+    /// The lowest index that the leader keeps for any follower, if it keeps entries for one.
     pub by_any: Option<u64>,
+    /// The lowest index that it keeps for a follower that keeps up, or that a majority needs.
     pub by_essential: Option<u64>,
 }
 
@@ -74,7 +76,8 @@ impl CatchUp {
         }
     }
 
-    /// Returns the first entry that the leader keeps for the member.
+    /// Returns the index of the first entry that the leader keeps for the member, or `None` if it
+    /// keeps no entries for it.
     pub(super) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
         let progress = raft.prs().get(self.id)?;
         let first_index = raft.raft_log.first_index();
@@ -117,7 +120,8 @@ impl CatchUp {
         self.next_backoff = None;
     }
 
-    /// Gives the member up if a compaction has deleted its next entry.
+    /// Warns if a compaction has deleted the member's next entry. If the member has not caught up
+    /// since its last snapshot, also ends any transfer and begins a back-off.
     pub(super) fn record_compaction<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
@@ -156,7 +160,8 @@ impl CatchUp {
         }
     }
 
-    /// Counts a tick of the member's silence or of its back-off.
+    /// Counts a tick. Gives up a member that has been silent for too long, and ends a back-off that
+    /// has expired.
     pub(super) fn tick<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,

@@ -51,7 +51,8 @@ pub(super) struct Flow {
     probe_tick: usize,
     /// The size of an ordinary full message.
     message_bytes: u64,
-    /// Whether so few bytes were last in flight that a needless retry would cost little.
+    /// Whether at most a quarter of `message_bytes` was in flight after the last append was sent. A
+    /// needless retry then costs little, so the timeout stays short.
     is_retry_cheap: bool,
     /// The ticks for which the follower has lacked entries, and acknowledged none.
     stalled_ticks: usize,
@@ -79,7 +80,8 @@ impl Flow {
         self.stalled_ticks >= raft.election_timeout()
     }
 
-    /// Advances the timers while the follower lacks entries.
+    /// Advances the timers while the follower lacks entries, and adapts the retry timeout to the
+    /// bytes in flight.
     pub(super) fn tick<S: Storage>(&mut self, raft: &Raft<S>) {
         if let Some(progress) = raft.prs().get(self.to)
             && progress.matched < raft.raft_log.last_index()
@@ -106,7 +108,7 @@ impl Flow {
         &mut self,
         raw: &mut RawNode<S>,
         response: Message,
-        sender: Report,
+        sender_report: Report,
     ) {
         let Some(progress) = raw.raft.mut_prs().get_mut(self.to) else {
             return;
@@ -123,7 +125,7 @@ impl Flow {
 
             // Before the timeout, assume that the append has only overtaken an earlier one. But a
             // plain `RawNode` keeps no rejected append, so its entries are lost in any case.
-            let is_loss = self.pacing.back_off_if_overdue() || sender.is_plain_raw_node;
+            let is_loss = self.pacing.back_off_if_overdue() || sender_report.is_plain_raw_node;
             if is_replicating && !is_loss {
                 return;
             }
@@ -156,7 +158,8 @@ impl Flow {
         self.stalled_ticks = 0;
     }
 
-    /// Passes the response to a heartbeat of this term to raft-rs, and probes a stalled follower.
+    /// Passes the response to a heartbeat of this term to raft-rs. If an acknowledgement is
+    /// overdue, also probes the follower, at most once per tick.
     pub(super) fn step_heartbeat_response<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
@@ -174,7 +177,9 @@ impl Flow {
         }
     }
 
-    /// Sends the waiting entries as far as the window allows, or else a new commit index.
+    /// Sends appends until the window is full or the entry at `last_index` is sent. If no entries
+    /// wait, sends a new commit index in an empty append. A follower whose next entry is compacted
+    /// gets a snapshot instead.
     pub(super) fn send<S: Storage>(&mut self, raft: &mut Raft<S>, window: Window, last_index: u64) {
         self.ask_for_snapshot(raft);
 
@@ -241,7 +246,8 @@ pub(super) fn allow_messages<S: Storage>(raft: &mut Raft<S>, to: u64, count: usi
     }
 }
 
-/// Lets raft-rs send one message. Returns `None` unless it has sent entries.
+/// Lets raft-rs queue one message, and returns its record for `Flow::in_flight`. Returns `None` if
+/// raft-rs has queued no message, or a message without entries.
 fn send_append<S: Storage>(
     raft: &mut Raft<S>,
     to: u64,

@@ -27,17 +27,21 @@ struct Follower {
     flow: Flow,
     snapshots: SnapshotSender,
     catch_up: CatchUp,
-    /// The report in the follower's last response.
+    /// The disk space and the applied index that the follower has reported in its last response.
     report: Report,
     /// The ticks since the follower's last response, or `None` before its first one.
     silent_ticks: Option<usize>,
-    /// The position of the follower's last acknowledgement among those of all followers.
-    last_acknowledgement: u64,
+    /// The value of `Followers::acknowledgement_count` at this follower's last acknowledgement. Of
+    /// two followers with equal logs, the one with the lower value has acknowledged that log first.
+    acknowledgement_order: u64,
+    /// The time by which the follower's log is behind the commit index.
     log_lag: Lag,
+    /// The time by which the follower's applied index is behind the commit index.
     apply_lag: Lag,
 }
 
 impl Follower {
+    /// Records that the follower is live, and keeps the report that came with its message.
     fn record_response(&mut self, report: Report) {
         // The timeout has grown while the full follower dropped entries. Retry soon, now that it
         // has space again.
@@ -100,6 +104,7 @@ impl Lag {
         if reached_index >= commit {
             true
         } else if reached_index >= self.round_index {
+            // The follower has completed the current round, which `tick` has not noticed yet.
             self.round_ticks <= ticks_max
         } else {
             self.ticks.is_some_and(|ticks| ticks <= ticks_max)
@@ -134,12 +139,13 @@ pub(in crate::node) struct Followers {
     /// The last index of the log at the last call of `replicate`.
     replicated_index: u64,
     /// The number of responses that have acknowledged new entries.
-    acknowledgements: u64,
+    acknowledgement_count: u64,
     /// The first index of the log at the last call of `notice_compaction`.
     first_index: u64,
     /// The ticks since `replicated_index` has changed.
-    idle_ticks: usize,
+    ticks_without_new_entries: usize,
     window: Window,
+    /// The most bytes of a snapshot in one message.
     chunk_bytes: u64,
 }
 
@@ -150,9 +156,9 @@ impl Followers {
             term: None,
             term_start_index: 0,
             replicated_index: 0,
-            acknowledgements: 0,
+            acknowledgement_count: 0,
             first_index: 0,
-            idle_ticks: 0,
+            ticks_without_new_entries: 0,
             window,
             chunk_bytes,
         }
@@ -188,14 +194,15 @@ impl Followers {
                 catch_up: CatchUp::new(id),
                 report: Report::default(),
                 silent_ticks: None,
-                last_acknowledgement: 0,
+                acknowledgement_order: 0,
                 log_lag: Lag::new(raft.raft_log.committed),
                 apply_lag: Lag::new(raft.raft_log.committed),
             });
         }
     }
 
-    /// Restores the invariant after an input that may have made the node gain or lose the lead.
+    /// Creates or removes the records of all followers if the last input has made this node gain or
+    /// lose the leadership.
     pub(in crate::node) fn update_role<S: Storage>(&mut self, raft: &mut Raft<S>) {
         if self.term != leader_term(raft) {
             self.update_members(raft);
@@ -226,8 +233,8 @@ impl Followers {
 
     /// Advances the snapshot transfers, and the back-offs of the members that are too slow.
     fn tick_catch_ups<S: Storage>(&mut self, raw: &mut RawNode<S>) {
-        self.idle_ticks += 1;
-        let is_idle = self.idle_ticks > raw.raft.election_timeout();
+        self.ticks_without_new_entries += 1;
+        let is_idle = self.ticks_without_new_entries > raw.raft.election_timeout();
         let caught_up = self.caught_up(&raw.raft);
         let majority = self.fastest_majority(&raw.raft);
 
@@ -265,12 +272,14 @@ impl Followers {
         }
     }
 
-    /// Passes any message to raft-rs, and records it if it is a follower's response.
+    /// Passes any message to raft-rs. A follower's response in this leader's term also updates that
+    /// follower's record, and goes through its `Flow`, which may drop it. `sender_report` has the
+    /// disk space and the applied index from the message's envelope.
     pub(in crate::node) fn step<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
         message: Message,
-        sender: Report,
+        sender_report: Report,
     ) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
 
@@ -279,14 +288,18 @@ impl Followers {
             && self.term == Some(message.term)
             && let Some(follower) = self.by_id.get_mut(&message.from)
         {
-            follower.record_response(sender);
+            follower.record_response(sender_report);
             if kind == MsgAppendResponse {
                 if !message.reject && message.index > matched_index(&raw.raft, message.from) {
-                    self.acknowledgements += 1;
-                    follower.last_acknowledgement = self.acknowledgements;
+                    // Number the acknowledgements, so that `successor` can prefer the fastest
+                    // voter.
+                    self.acknowledgement_count += 1;
+                    follower.acknowledgement_order = self.acknowledgement_count;
                 }
                 follower.snapshots.record_response(&raw.raft, &message);
-                follower.flow.step_append_response(raw, message, sender);
+                follower
+                    .flow
+                    .step_append_response(raw, message, sender_report);
             } else {
                 follower.flow.step_heartbeat_response(raw, message);
             }
@@ -294,6 +307,8 @@ impl Followers {
             // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
             // of the caller.
             let _ = raw.step(message);
+
+            // Unlike the responses above, this message may have changed the term or the role.
             self.update_role(&mut raw.raft);
         }
     }
@@ -304,14 +319,14 @@ impl Followers {
         raft: &mut Raft<S>,
         from: u64,
         request: &TransferHeader,
-        sender: Report,
+        sender_report: Report,
     ) {
         if let Some(follower) = self.by_id.get_mut(&from)
             && let Some(progress) = raft.mut_prs().get_mut(from)
         {
             // Heartbeats can wait behind the chunks, so count the request for `check_quorum`.
             progress.recent_active = true;
-            follower.record_response(sender);
+            follower.record_response(sender_report);
             follower.snapshots.record_request(request);
         }
     }
@@ -354,7 +369,7 @@ impl Followers {
         let last_index = raft.raft_log.last_index();
         if self.replicated_index != last_index {
             self.replicated_index = last_index;
-            self.idle_ticks = 0;
+            self.ticks_without_new_entries = 0;
         }
 
         for follower in self.by_id.values_mut() {
@@ -362,8 +377,8 @@ impl Followers {
         }
     }
 
-    /// Sends entries only to the followers whose windows were too small for the last
-    /// [`replicate`](Self::replicate).
+    /// Continues to send to the followers that were not sent all entries in the last
+    /// [`replicate`](Self::replicate). The other followers get newer entries only in the next one.
     pub(in crate::node) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
         for (id, follower) in &mut self.by_id {
             let progress = raft.prs().get(*id);
@@ -388,7 +403,7 @@ impl Followers {
         matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
     }
 
-    /// Returns whether a follower could take the place of any other; see
+    /// Returns whether a follower keeps up well enough to become a voter or the next leader; see
     /// [`FollowerStatus::is_caught_up`].
     pub(in crate::node) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         let Some(follower) = self.by_id.get(&id) else {
@@ -437,7 +452,7 @@ impl Followers {
                 follower.report.space,
                 matched_index(raft, **id),
                 Reverse(overdue_ticks),
-                Reverse(follower.last_acknowledgement),
+                Reverse(follower.acknowledgement_order),
             )
         });
         best.map(|(id, _)| *id)
@@ -492,8 +507,9 @@ impl Followers {
         ids.filter(|id| self.is_caught_up(raft, *id)).collect()
     }
 
-    /// Returns the live voters with disk space and the longest logs that form a majority with this
-    /// node, in both halves of a joint configuration. Returns all voters if there are too few.
+    /// Returns the followers on which commits depend: just enough voters to form a majority with
+    /// this node, in both halves of a joint configuration. Only live voters with disk space count,
+    /// and longer logs are preferred. If these form no majority, returns all other voters.
     fn fastest_majority<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
         let mut voters = Vec::from_iter(self.by_id.keys().copied());
         voters.retain(|id| raft.prs().conf().voters().contains(*id));

@@ -55,7 +55,8 @@ impl Pacing {
         self.now += 1;
     }
 
-    /// Allows a further message, and adapts the timeout to the time that this one has taken.
+    /// Records that a message has arrived. Allows one more message in flight, adapts the timeout to
+    /// the round trip since `sent_tick`, and restarts the timer.
     ///
     /// `sent_tick` is `None` for a message that was given up for lost. The timeout then stays,
     /// because it is unknown which copy has arrived (Karn's rule).

@@ -45,7 +45,9 @@ impl EarlyAppends {
         }
     }
 
-    /// Takes the first append that leaves no gap after the entry `last_index`.
+    /// Removes and returns the append with the lowest index, unless a gap still separates it from
+    /// the log. `last_index` returns the last index of the log, and is called only if an append
+    /// waits.
     pub(in crate::node) fn take_next(
         &mut self,
         last_index: impl FnOnce() -> u64,
@@ -61,7 +63,8 @@ impl EarlyAppends {
     }
 }
 
-/// Removes the entries up to `commit_index` from an append that also has later ones.
+/// Removes the entries up to `commit_index` from an append, so that it follows that index. Changes
+/// nothing unless the append contains the entry at `commit_index`.
 ///
 /// raft-rs 0.7 ignores a whole append that begins before its commit index
 /// (`Raft::handle_append_entries`). A kept append can move that index into the leader's next batch.

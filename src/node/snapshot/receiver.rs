@@ -39,7 +39,7 @@ struct Download {
     requested_bytes: u64,
     pacing: Pacing,
     /// The ticks since the last new chunk.
-    idle_ticks: usize,
+    ticks_without_chunk: usize,
 }
 
 impl Download {
@@ -47,7 +47,7 @@ impl Download {
         self.chunk_bytes.min(self.snapshot.data_bytes - offset)
     }
 
-    /// Returns the offsets of the chunks within one window from the end of the file.
+    /// Returns the offsets of the next chunks after the written data, as many as fit in the window.
     fn window_offsets(&self) -> impl Iterator<Item = u64> + use<> {
         // A window of 0 bytes still allows one chunk.
         let window_end = self.written_bytes.saturating_add(self.window.bytes.max(1));
@@ -66,9 +66,10 @@ impl Download {
             && !self.early_chunks.contains_key(&chunk.offset)
     }
 
-    /// Takes a missing chunk, and writes all chunks that now continue the file.
+    /// Takes a missing chunk, writes all chunks that now continue the file, and adapts the retry
+    /// timeout.
     fn add(&mut self, offset: u64, chunk: Snapshot) -> Result<()> {
-        self.idle_ticks = 0;
+        self.ticks_without_chunk = 0;
         let sent_tick = self.in_flight.remove(&offset).flatten();
         self.pacing.record_delivery(sent_tick);
 
@@ -116,6 +117,9 @@ impl SnapshotReceiver {
 
     /// Begins to download an offered snapshot, unless a download is running that it does not
     /// replace. Returns the `MsgSnapshot` for raft-rs at once if its data is not needed.
+    ///
+    /// To free disk space for the download, the call discards a redundant stored snapshot, and may
+    /// compact the log.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`] if the snapshot does not fit, and the errors of the store.
@@ -217,7 +221,7 @@ impl SnapshotReceiver {
             in_flight: BTreeMap::new(),
             requested_bytes: 0,
             pacing: Pacing::new(timeout_ticks_min, raft.election_timeout()),
-            idle_ticks: 0,
+            ticks_without_chunk: 0,
         });
         Ok(())
     }
@@ -278,14 +282,15 @@ impl SnapshotReceiver {
             return;
         };
 
-        download.idle_ticks += 1;
+        download.ticks_without_chunk += 1;
         download.pacing.tick();
         if download.pacing.back_off_if_overdue() {
             download.pacing.record_loss();
             download.in_flight.clear();
         }
 
-        let is_stalled = download.idle_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
+        let is_stalled =
+            download.ticks_without_chunk >= SILENT_ELECTIONS_MAX * raft.election_timeout();
         if is_stalled {
             log::warn!(
                 "node {} gets no chunk of the snapshot from node {}, and gives it up; read that node's \
@@ -340,8 +345,9 @@ impl SnapshotReceiver {
     }
 }
 
-/// Returns whether raft-rs would restore a snapshot. If the log has the snapshot's last entry, it
-/// only acknowledges it (`Raft::restore` of raft-rs 0.7).
+/// Returns whether raft-rs would restore a snapshot. raft-rs only responds, without a restore, if
+/// the snapshot is below the commit index, or if the log has the snapshot's last entry
+/// (`Raft::restore` of raft-rs 0.7).
 fn needs_data(raft: &Raft<RaftMachineStorage>, snapshot: &SnapshotReference) -> bool {
     let log = &raft.raft_log;
     snapshot.index >= log.committed && !log.match_term(snapshot.index, snapshot.term)

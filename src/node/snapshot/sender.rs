@@ -36,6 +36,7 @@ struct Source {
     /// The highest offset that was requested. Only its growth is progress, because a follower can
     /// retry a request, or begin again, without end.
     furthest_offset: u64,
+    /// The ticks since `furthest_offset` has grown, by which `close_if_stalled` detects a stall.
     ticks_without_progress: usize,
 }
 
@@ -52,10 +53,12 @@ pub(in crate::node) struct SnapshotSender {
     /// The id of the follower.
     to: u64,
     chunk_bytes: u64,
+    /// The open snapshot, while it is being transferred in chunks.
     source: Option<Source>,
     /// Whether the end of the data is sent, and not acknowledged.
     has_sent_all: bool,
-    /// The ticks since the start of the attempt or the last request.
+    /// The ticks since the start of the attempt, the last request, or the closing of a stalled
+    /// transfer. They decide when to repeat the offer, and when the back-off ends.
     idle_ticks: usize,
     /// The last back-off in election timeouts, or 0 if the follower has acknowledged a snapshot
     /// since.
@@ -130,7 +133,7 @@ impl SnapshotSender {
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
         mut message: Message,
-        follower: Report,
+        follower_report: Report,
         send: &mut impl FnMut(Message, Option<TransferHeader>),
     ) -> Result<()> {
         self.cancel();
@@ -148,7 +151,7 @@ impl SnapshotSender {
 
         events::began_transfer(&raw.raft, self.to, reader.reference());
         let data_bytes = reader.reference().data_bytes;
-        if follower.is_plain_raw_node || data_bytes <= self.chunk_bytes {
+        if follower_report.is_plain_raw_node || data_bytes <= self.chunk_bytes {
             message.mut_snapshot().data = reader.read_range(0, data_bytes)?.into();
             self.has_sent_all = true;
             send(message, None);
@@ -166,7 +169,8 @@ impl SnapshotSender {
         Ok(())
     }
 
-    /// Ends the attempts if the follower has acknowledged the snapshot.
+    /// Closes the snapshot and resets the back-off if this response to an append acknowledges the
+    /// snapshot. Call it before raft-rs has seen the response.
     pub(in crate::node) fn record_response<S: Storage>(
         &mut self,
         raft: &Raft<S>,
@@ -184,7 +188,9 @@ impl SnapshotSender {
         }
     }
 
-    /// Queues a request, unless it is for another snapshot or for too much data.
+    /// Queues a request for the next `send`, unless it is for another snapshot or for too much
+    /// data. Any queued request postpones the next offer, but only a higher offset counts as
+    /// progress.
     pub(in crate::node) fn record_request(&mut self, request: &TransferHeader) {
         if let Some(source) = &mut self.source
             && request.snapshot == *source.reader.reference()
@@ -242,8 +248,13 @@ impl SnapshotSender {
     }
 
     /// Retries the offer after each election timeout without a request. If no snapshot is on offer,
-    /// counts the back-off before the next attempt.
-    pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower: Report) {
+    /// counts the back-off, and then lets raft-rs probe the follower again. Closes the snapshot
+    /// once raft-rs no longer waits for its acknowledgement.
+    pub(in crate::node) fn tick<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        follower_report: Report,
+    ) {
         let raft = &raw.raft;
         let progress = raft.prs().get(self.to);
         if progress.is_none_or(|progress| progress.state != ProgressState::Snapshot) {
@@ -253,22 +264,22 @@ impl SnapshotSender {
 
         self.idle_ticks += 1;
         let election_ticks = raft.election_timeout();
-        let backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        let is_backoff_over = self.idle_ticks >= backoff * election_ticks;
+        let next_backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        let is_backoff_over = self.idle_ticks >= next_backoff * election_ticks;
 
         // A follower with a full disk would only drop the snapshot again.
-        let has_space = follower.space > SpaceFor::Votes;
+        let has_space = follower_report.space > SpaceFor::Votes;
 
         if let Some(source) = &mut self.source {
             source.ticks_without_progress += 1;
-            if follower.is_plain_raw_node {
+            if follower_report.is_plain_raw_node {
                 // The follower has turned out to be a node that cannot request chunks.
                 self.source = None;
             } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {
                 source.is_offer_due = true;
             }
         } else if has_space && is_backoff_over {
-            self.backoff = backoff;
+            self.backoff = next_backoff;
 
             // Report a success, although the snapshot may be lost. The next probe then asks for the
             // snapshot's index, and a new attempt begins only if the follower rejects it.

@@ -39,6 +39,7 @@ impl Attempt {
 }
 
 /// Stages the data that `encode` writes as a snapshot, which the caller then has to store.
+/// `attempt` counts the written bytes, and lets another thread cancel the writing.
 ///
 /// Small data stays in memory for the snapshot's record, and larger data goes to a file.
 pub(in crate::node) fn write_snapshot(

@@ -97,7 +97,8 @@ impl NodeSpace {
         }
     }
 
-    /// Measures the space once per tick, and compacts the log if the node's role needs more.
+    /// Updates the space that the node reports, at most once per tick. If space is short, the call
+    /// may also compact the log, and discard a redundant snapshot.
     pub(in crate::node) fn measure(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
@@ -135,7 +136,8 @@ impl NodeSpace {
         Ok(())
     }
 
-    /// Returns whether the node has the space for the work of a leader. May compact the log.
+    /// Returns whether the node has the space for the work of a leader: for proposals, for the
+    /// writes that it has last refused, and for its own snapshot. May compact the log.
     fn has_space_to_lead(
         &self,
         raft: &Raft<RaftMachineStorage>,

@@ -27,7 +27,7 @@ struct Refusal {
     write: BulkWrite,
     bytes: u64,
     step: Step,
-    /// The round of the reclaimer with which the space of the step has returned.
+    /// The value that `RaftStore::reclaim_rounds` reaches once the space of the step is free.
     completion_round: u64,
     /// The ticks since any write was refused.
     ticks_since_refusal: usize,
@@ -40,8 +40,9 @@ pub(in crate::node) struct LogReclaim {
 }
 
 impl LogReclaim {
-    /// Records a refused write, and returns the step that the caller has to take. Returns `None`
-    /// while the store is still freeing the space of the previous step.
+    /// Records a refused write, and returns the step that the caller has to take. After the first
+    /// step, returns `None` while the store may still free space: until its reclaimer has completed
+    /// the previous step, and while RocksDB compacts the application's families.
     pub(in crate::node) fn next_step(
         &mut self,
         store: &RaftStore,
@@ -74,7 +75,8 @@ impl LogReclaim {
         Some(step)
     }
 
-    /// Returns whether steps remain, so that the space may yet return.
+    /// Returns whether a series of steps has begun and has not reached `Step::All`, so that a
+    /// further step may yet free the space.
     pub(in crate::node) fn is_under_way(&self) -> bool {
         self.refusal
             .as_ref()

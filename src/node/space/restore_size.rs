@@ -27,7 +27,8 @@ pub(in crate::node) fn offered_bytes(
     Ok(data_bytes + restore_bytes(applier, data_bytes)?)
 }
 
-/// Returns the free space that the restore of a received snapshot needs in addition to its file.
+/// Checks that a `RowMachine` can restore a received snapshot of `data_bytes`. For any machine,
+/// returns the free space that the restore needs in addition to the snapshot's file.
 ///
 /// # Errors
 /// The machine is a `RowMachine`, and cannot restore the snapshot that `open` reads.
@@ -63,7 +64,8 @@ pub(in crate::node) struct RestoreSizeWatch {
 }
 
 impl RestoreSizeWatch {
-    /// Counts a tick, and warns when the state is found to be close to the limit of the disk.
+    /// Counts a tick, and updates `is_exceeded` once per election timeout. Warns when a restore of
+    /// the state begins to need more than 15/16 of the usable disk space.
     pub(in crate::node) fn tick(
         &mut self,
         storage: &RaftMachineStorage,
@@ -88,7 +90,9 @@ impl RestoreSizeWatch {
         let working_bytes = WORKING_MEMTABLES * store.options().memtable_capacity() as u64;
         let needed_bytes = state_bytes + working_bytes.min(state_bytes);
 
-        // Unlike `usage`, the directory also has the output of a running compaction.
+        // The space for a restore is the free space plus the space of the store's present files.
+        // Measure the SST files in the directory, because `usage` lacks the output of a running
+        // compaction.
         let path = store.database().path();
         let used_bytes =
             files_len(path, "sst").unwrap_or(0) + usage.wal_bytes + usage.snapshot_bytes;

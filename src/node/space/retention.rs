@@ -66,7 +66,8 @@ impl LogRetention {
         self.bytes
     }
 
-    /// Returns the size of the applied entries from `index` on, in whole runs.
+    /// Returns the size of the applied entries from `index` on. The run that contains `index`
+    /// counts in full.
     pub(in crate::node) fn bytes_from(&self, index: u64) -> u64 {
         let runs = self.runs.iter().rev().take_while(|run| run.end > index);
         runs.map(|run| run.bytes).sum()

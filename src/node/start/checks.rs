@@ -71,7 +71,8 @@ fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
     Ok(stored)
 }
 
-/// Checks that the store has the `expected` contents, and belongs to no other node.
+/// Checks that `config` is valid, and that the store has the `expected` contents, belongs to no
+/// other node, and is not known to lack acknowledged entries.
 ///
 /// Returns the stored identity, or at a first start the identity that `config` describes.
 pub(super) fn check_start(

@@ -113,7 +113,8 @@ impl<'a> Encoder<'a> {
     fn compress_block(&mut self) -> Option<Vec<u8>> {
         // A block with a large row is always worth an attempt.
         let len = self.block.len();
-        if self.blocks_to_skip > 0 && len < 2 * BLOCK_LEN {
+        let has_large_row = len >= 2 * BLOCK_LEN;
+        if self.blocks_to_skip > 0 && !has_large_row {
             self.blocks_to_skip -= 1;
             return None;
         }
@@ -172,7 +173,8 @@ pub(super) fn read_families<'a>(
     Ok(families)
 }
 
-/// Returns the fields of the next block. There are none at the end of a family.
+/// Reads and decompresses the next block, from which `take_field` takes the fields. The block is
+/// empty at the end of a family.
 pub(super) fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let is_compressed = read_array(input)? != [0];
     let len = u64::from_be_bytes(read_array(input)?);

@@ -170,7 +170,8 @@ struct Check<'a, M: StateMachine, V> {
 }
 
 impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, M, V> {
-    /// Starts a new machine on the rows that the store has after `count` commands.
+    /// Starts a new machine at index `count`. The store must already have the rows that result from
+    /// the first `count` commands.
     fn start_at(&self, count: usize) -> Result<MachineTester<M>> {
         let mut tester = MachineTester::new((self.new_machine)());
         tester.storage = self.storage.clone();
@@ -237,8 +238,8 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         Ok(())
     }
 
-    /// Applies the remaining commands, and fails at the first difference from the first run. The
-    /// error describes this `run`, and advises the `remedy`.
+    /// Applies the commands that the tester has not applied yet, and fails at the first view, row
+    /// or output that differs from the first run. `run` and `remedy` are texts for that error.
     fn finish_and_compare(
         &self,
         mut tester: MachineTester<M>,
