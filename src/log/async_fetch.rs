@@ -147,7 +147,11 @@ impl Fetches {
         })
     }
 
-    /// Takes the fetched entries from `low` on, or starts to fetch those in `[low, high)`.
+    /// Serves a read of the uncached entries in `[low, high)` without waiting for the disk.
+    ///
+    /// If a fetch from `low` on has ended, removes it and returns its outcome. Otherwise defers the
+    /// read, and adds `context` to the running fetch or to a new one. If no further fetch can
+    /// start, the caller has to read synchronously.
     pub(crate) fn read(
         self: &Arc<Self>,
         log: &Arc<RaftLog>,
@@ -191,7 +195,8 @@ impl Fetches {
         FetchOutcome::Deferred
     }
 
-    /// Sends the job of a new fetch to the fetching thread.
+    /// Sends the job of a new fetch to the fetching thread. The job discards any error, because the
+    /// read is then repeated synchronously.
     fn start(self: &Arc<Self>, log: Weak<RaftLog>, low: u64, high: u64, max_size: Option<u64>) {
         let fetches = Arc::clone(self);
         let job = move || {

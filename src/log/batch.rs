@@ -73,7 +73,9 @@ pub(crate) fn entries_len(entries: &[Entry]) -> usize {
 }
 
 /// Returns whether these entries are a bulk write, which the store refuses when disk space is low.
-/// The small entries of elections and configuration changes are exempt.
+///
+/// Any command of the application makes them one. The empty entry of a new leader and configuration
+/// changes are exempt, up to a total of `EXEMPT_BYTES_MAX`.
 #[inline]
 pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
     let is_command =
@@ -165,10 +167,12 @@ pub(crate) struct RareParts<'a> {
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// Changes to the application's column families.
     pub application: Vec<ApplicationChange>,
-    /// The group whose owned families these changes may include.
+    /// The group whose state machine makes the `application` changes, or `None` for any other
+    /// caller. A column family that a group owns accepts changes only from that group.
     pub family_owner: Option<u64>,
-    /// For a `Ready` without entries, the signs that the caller has taken entries out of it.
-    expected: Option<Expectations>,
+    /// For a `Ready` without entries, the data with which staging detects that the caller has
+    /// removed them with `Ready::take_entries`.
+    taken_entries_check: Option<Expectations>,
 }
 
 impl RareParts<'_> {
@@ -241,17 +245,17 @@ impl<'a> Write<'a> {
             return are_bulk(&self.entries).then_some(BulkWrite::Entries);
         };
 
-        let has_entries =
+        let has_bulk_entries =
             are_bulk(&self.entries) || rare_parts.runs.iter().any(|run| are_bulk(run));
-        let has_snapshot_data = rare_parts
+        let has_bulk_snapshot = rare_parts
             .snapshots()
             .any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
 
         // An installed snapshot deletes the old log, so entries in the same write may use the disk
         // space that the store keeps free for snapshots.
-        if has_entries && rare_parts.install.is_none() {
+        if has_bulk_entries && rare_parts.install.is_none() {
             Some(BulkWrite::Entries)
-        } else if has_entries || has_snapshot_data {
+        } else if has_bulk_entries || has_bulk_snapshot {
             Some(BulkWrite::Snapshot)
         } else {
             None
@@ -261,8 +265,8 @@ impl<'a> Write<'a> {
     /// Makes [`stage`] refuse the write if the caller has taken the entries out of `ready`. Call
     /// this only for a write without entries.
     pub(crate) fn refuse_if_entries_were_taken(&mut self, ready: &raft::Ready) {
-        if let Some(expected) = Expectations::of(ready) {
-            self.rare_parts().expected = Some(expected);
+        if let Some(expectations) = Expectations::of(ready) {
+            self.rare_parts().taken_entries_check = Some(expectations);
         }
     }
 
@@ -285,7 +289,7 @@ impl<'a> Write<'a> {
             metadata: _,
             application: _,
             family_owner: _,
-            expected: None,
+            taken_entries_check: None,
         }) = self.rare_parts.as_deref()
         else {
             return false;
@@ -326,7 +330,7 @@ impl<'a> Write<'a> {
             metadata: rare_parts.metadata,
             application: rare_parts.application,
             family_owner: rare_parts.family_owner,
-            expected: rare_parts.expected,
+            taken_entries_check: rare_parts.taken_entries_check,
         });
 
         Write {
@@ -345,7 +349,8 @@ impl<'a> Write<'a> {
 pub(crate) struct Compact {
     /// The new first index.
     pub to: u64,
-    /// Whether a snapshot producer is registered.
+    /// Whether the application has registered a snapshot producer, which creates snapshots on
+    /// demand. The compaction may then delete entries that the stored snapshot does not cover.
     pub has_producer: bool,
 }
 
@@ -353,7 +358,7 @@ pub(crate) struct Compact {
 #[derive(PartialEq)]
 pub(crate) struct AppendedRun {
     pub first_index: u64,
-    /// The position of each entry's record in the changes.
+    /// The byte range of each entry's record in the changes.
     pub places: Places,
 }
 
@@ -375,7 +380,7 @@ pub(crate) struct Staged {
 pub(crate) enum Effect {
     /// An [`extension`] updates the state in place.
     Extend {
-        /// The position of each new entry's record in the changes.
+        /// The byte range of each new entry's record in the changes.
         places: Places,
         /// The commit index after the write.
         commit: u64,
@@ -447,14 +452,18 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
     if !may_shorten_log(state, write, rare_parts) {
         check_keeps_acknowledged(state, &draft.next, rare_parts.install.as_deref())?;
     }
+
+    // A snapshot file is gone if its group was destroyed after the file was written.
     for file in rare_parts.snapshots().flat_map(|snapshot| &snapshot.file) {
         file.check_present()?;
     }
 
     draft.delete_tail()?;
 
-    // Metadata can be the first record of a group, which then needs its state records as well.
+    // The state holds only the terms of entries, so it can stay equal when entries are overwritten.
     let changes_group = draft.next != *state || draft.unchanged_up_to != state.last_index();
+
+    // Metadata can be the first record of a group, which then needs its state records as well.
     let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
     if changes_group || puts_metadata {
         draft.put_state_records(state)?;
@@ -462,6 +471,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
 
     let sync = sync_needed(state, &draft, write);
     if draft.has_compressed || draft.changes.position() > estimated_len {
+        // Compression leaves a part of the buffer unused, and so does growth beyond the estimate.
         // The queue and the cache keep this buffer, so its unused capacity would waste memory.
         draft.changes.shrink_to_fit();
     }
@@ -486,8 +496,9 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
 /// An explicit truncation may do so, and so may a `Ready`: raft has compared it with its own log,
 /// which can be ahead of the stored one.
 fn may_shorten_log(state: &GroupState, write: &Write<'_>, rare_parts: &RareParts<'_>) -> bool {
-    // A caller may also assemble a `Ready` from its parts. A changed hard state is the sign of such
-    // a write, because a `Ready` has a hard state only after a change.
+    // A caller may also pass the entries and the hard state of a `Ready` separately, which does not
+    // set `is_ready`. A `Ready` has a hard state only if that has changed, so a write that changes
+    // the hard state is assumed to come from a `Ready`.
     let old = &state.hard_state;
     let changes_hard_state = write
         .hard_state
@@ -678,17 +689,26 @@ impl<'a> Draft<'a> {
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
 
-        let rows = &rare_parts.application;
-        self.db.owners.check(rare_parts.family_owner, rows)?;
-        self.db.records.put_application(&mut self.changes, rows)
+        // Only a group's state machine may change the column families that the group owns.
+        let application_changes = &rare_parts.application;
+        self.db
+            .owners
+            .check(rare_parts.family_owner, application_changes)?;
+        self.db
+            .records
+            .put_application(&mut self.changes, application_changes)
     }
 
-    /// Appends all runs of entries of a write, and checks that its `Ready` lacks none.
+    /// Validates and appends all runs of entries of a write.
+    ///
+    /// A write that comes from a `Ready` is also refused if it begins the log of a group without
+    /// voters, or if the caller has evidently removed its entries with `Ready::take_entries`.
     fn apply_entries(&mut self, write: &Write<'_>, rare_parts: &RareParts<'_>) -> Result<()> {
-        // No entry names the initial members. A node that gets its log from index 1, and thus no
-        // snapshot, must therefore have stored them before.
+        // The initial members are not in any entry. A node that receives its log from index 1 gets
+        // no snapshot to learn them from either, so it must have stored them before.
         let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
-        if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
+        let is_from_raft_ready = write.is_ready;
+        if is_from_raft_ready && begins_log && self.next.conf_state.voters.is_empty() {
             return Err(Error(Reason::ConfStateMissing { group: self.group }));
         }
 
@@ -696,8 +716,8 @@ impl<'a> Draft<'a> {
             self.append(entries)?;
         }
 
-        if let Some(expected) = &rare_parts.expected {
-            expected.check(
+        if let Some(expectations) = &rare_parts.taken_entries_check {
+            expectations.check(
                 &self.next,
                 write.hard_state.as_ref(),
                 self.installs_snapshot,
@@ -706,8 +726,10 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Applies the hard state and the commit index of a write, and the commit that its entries
-    /// [imply](Self::commit_earlier_changes).
+    /// Applies the hard state and the commit index of a write whose entries are already appended.
+    ///
+    /// If the write comes from a `Ready` and appends a configuration change, this also [commits the
+    /// earlier configuration changes](Self::commit_earlier_changes).
     fn apply_hard_state(&mut self, write: &Write<'_>) -> Result<()> {
         if let Some(hard_state) = &write.hard_state {
             self.set_hard_state(hard_state)?;
@@ -721,7 +743,8 @@ impl<'a> Draft<'a> {
             .unapplied_changes
             .last()
             .is_some_and(|index| *index > self.unchanged_up_to);
-        if write.is_ready && appends_conf_change {
+        let is_from_raft_ready = write.is_ready;
+        if is_from_raft_ready && appends_conf_change {
             self.commit_earlier_changes()?;
         }
         Ok(())
@@ -749,6 +772,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Installs a snapshot and deletes all entries, also those after its index (contract rule 9).
+    ///
+    /// The snapshot sets the commit index, the applied index and the configuration, and may raise
+    /// the term. It is refused if it is older than the last committed entry.
     fn install_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
             return Err(invalid_snapshot(&record));
@@ -829,10 +855,10 @@ impl<'a> Draft<'a> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        // Validate and encode each entry. The cache later finds the records in the batch by their
-        // `places`.
+        // Validate and encode each entry. `places` collects the byte range of each entry's record
+        // in the batch, from which the cache later decodes the entry.
         let mut key = self.db.records.entry_key(self.group);
-        let start = self.changes.position();
+        let puts_start = self.changes.position();
         let mut places = Places::with_capacity(entries.len());
         let mut last = first.index - 1;
         let mut last_term = self.next.terms.last_term();
@@ -856,12 +882,13 @@ impl<'a> Draft<'a> {
             places.push(self.changes.put(&key, len, encode)?);
         }
 
-        // List the new entries in the batch, so that the writer can update the segment map.
+        // Note in the batch which entries it appends. The thread that writes the batch needs this
+        // to update the segment map, which locates the entries in RocksDB.
         let op = EntryOp::Append {
             key_end: key.key_end(),
         };
         self.changes
-            .list_entries(self.group, first.index..last + 1, op, start);
+            .list_entries(self.group, first.index..last + 1, op, puts_start);
 
         // Add the entries' terms to the state, with one call for each term.
         for run in entries.chunk_by(|a, b| a.term == b.term) {
@@ -907,7 +934,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Sets the hard state, unless it lowers the term or changes the vote within a term.
+    /// Sets the term and the vote, and raises the commit index. Refuses to lower the term, or to
+    /// change a vote within its term.
     fn set_hard_state(&mut self, new: &HardState) -> Result<()> {
         let old = &self.next.hard_state;
         if new.term < old.term {
@@ -976,6 +1004,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Sets the applied index, and raises the commit index to it if necessary (contract rule 13).
+    ///
+    /// Refuses to lower the applied index. Also refuses to move it over a configuration change,
+    /// which needs `set_conf_state`, so that the resulting configuration is stored too.
     fn set_applied(&mut self, applied: u64) -> Result<()> {
         if applied < self.next.applied {
             let current = self.next.applied;
@@ -1066,7 +1097,8 @@ impl<'a> Draft<'a> {
             .delete_entries(&mut self.changes, self.group, indexes, one_by_one_max)
     }
 
-    /// Adds the changed state records, or all of them if the group is new.
+    /// Adds the state records that differ from `old` to the changes, and deletes the record of a
+    /// discarded snapshot. A new group gets its random creation id here, and all state records.
     fn put_state_records(&mut self, old: &GroupState) -> Result<()> {
         let Draft {
             db,

@@ -30,8 +30,8 @@ const CHUNK_OVERHEAD_BYTES: usize = 144;
 /// The capacity, in chunks, that even an almost empty cache keeps allocated.
 const CHUNKS_KEPT: usize = 8;
 
-/// The positions of records in the bytes of a write. A single one needs no allocation: most appends
-/// of a store with many groups have one entry.
+/// The byte range of each entry in an encoded write. A single range needs no allocation: most
+/// appends of a store with many groups have one entry.
 pub(crate) type Places = SmallVec<[Range<usize>; 1]>;
 
 /// Consecutive entries of one write.
@@ -39,7 +39,7 @@ pub(crate) type Places = SmallVec<[Range<usize>; 1]>;
 pub(crate) struct Chunk {
     /// The index of the first entry.
     pub first: u64,
-    /// The position of each entry's record in `bytes`.
+    /// The byte range of each entry's record in `bytes`.
     pub places: Places,
     pub bytes: Arc<EncodedBatch>,
 }
@@ -67,8 +67,8 @@ impl Chunk {
         self.bytes.capacity() + places_bytes + CHUNK_OVERHEAD_BYTES
     }
 
-    /// Passes entries to `take`, without the first `skip`, until it returns false. Returns whether
-    /// `take` wants more.
+    /// Skips the first `skip` entries, and decodes and passes the others to `take` until it returns
+    /// false. Returns whether `take` wants more entries.
     fn visit(&self, skip: usize, take: &mut impl FnMut(Entry) -> bool) -> bool {
         let bytes = self.bytes.bytes();
         let places = self.places.get(skip..).unwrap_or_default();
@@ -127,7 +127,8 @@ impl EntryCache {
         }
     }
 
-    /// Pins the entries from `index` on, and no others; `u64::MAX` pins none.
+    /// Pins the entries from `index` on, and unpins all earlier entries; `u64::MAX` unpins
+    /// everything. Drops the expired chunks that are no longer pinned.
     #[inline]
     pub(crate) fn pin(&mut self, index: u64) {
         self.pinned_from = index;
@@ -184,6 +185,9 @@ impl EntryCache {
 
             let cost = last.cost();
             self.chunks.pop_back();
+
+            // The expired chunks are at the front, so the last chunk was expired only if all were.
+            // The budget has already stopped counting such a chunk.
             let was_expired = self.expired_chunks > self.chunks.len();
             if was_expired {
                 self.expired_chunks -= 1;
@@ -244,12 +248,14 @@ impl EntryCache {
         true
     }
 
-    /// Evicts the oldest chunk of this cache and those of about the same age, until the budget has
-    /// enough free memory. The budget takes the cache off its list before the call, so the cache
-    /// lists itself again at the end.
+    /// Evicts the oldest chunks of this cache until the budget has enough free memory.
+    ///
+    /// It stops at chunks that are much newer than the position at which the cache was listed,
+    /// because another cache may have older chunks. The budget takes the cache off its list before
+    /// the call, so the cache lists itself again at the end.
     pub(crate) fn shrink(&mut self) {
-        let oldest_position = self.listed_at.take().unwrap_or(0);
-        let last_evictable = self.budget.evictable_with(oldest_position);
+        let listed_position = self.listed_at.take().unwrap_or(0);
+        let last_evictable = self.budget.evictable_with(listed_position);
         while let Some(CachedChunk { chunk, position }) = self.chunks.get(self.expired_chunks)
             && *position <= last_evictable
             && self.budget.is_above_trim_target()
@@ -262,7 +268,8 @@ impl EntryCache {
         self.ensure_listed();
     }
 
-    /// Adds the cache to the budget's list, unless it is listed already or has no counted chunk.
+    /// Adds the cache to the budget's list, at the position of its oldest unexpired chunk. Does
+    /// nothing if the cache is listed already, or has no such chunk.
     fn ensure_listed(&mut self) {
         if self.listed_at.is_none()
             && let Some(CachedChunk { position, .. }) = self.chunks.get(self.expired_chunks)

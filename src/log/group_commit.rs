@@ -75,7 +75,7 @@ struct DatabaseJournal {
     write_nanos: AtomicU64,
     /// The time at which the committer began to wait for writers, in nanoseconds since
     /// `created_at`.
-    waits_since: AtomicU64,
+    wait_start_nanos: AtomicU64,
     created_at: Instant,
 }
 
@@ -85,7 +85,7 @@ impl DatabaseJournal {
             db,
             sync_nanos: AtomicU64::new(0),
             write_nanos: AtomicU64::new(0),
-            waits_since: AtomicU64::new(0),
+            wait_start_nanos: AtomicU64::new(0),
             created_at: Instant::now(),
         }
     }
@@ -104,8 +104,8 @@ fn update_average(average: &AtomicU64, nanos: u64) {
     average.store(new, Ordering::Relaxed);
 }
 
-/// Decides how the committer goes on waiting for further writes, when it has `waited` for a part of
-/// the time `limit`.
+/// Decides whether the committer spins, sleeps or stops waiting for further writes. `waited` is the
+/// duration of the wait so far, and `limit` is its maximum.
 fn next_wait(waited: Duration, limit: Duration) -> Wait {
     if waited >= limit {
         Wait::End
@@ -148,7 +148,8 @@ impl Journal for DatabaseJournal {
                 .release(changes.iter().map(|write| write.disk_bytes).sum());
 
             let nanos = nanos_since(start);
-            update_average(&self.write_nanos, nanos / changes.len().max(1) as u64);
+            let nanos_per_request = nanos / changes.len().max(1) as u64;
+            update_average(&self.write_nanos, nanos_per_request);
             if written.is_ok() {
                 metrics::wrote(changes.iter().map(|write| write.batch.bytes().len()));
             }
@@ -166,25 +167,31 @@ impl Journal for DatabaseJournal {
         })
     }
 
+    /// Returns the error with which a poisoned store refuses writes.
     fn refusal(&self) -> Error {
         self.db.wal.poisoned()
     }
 
+    /// Estimates from the moving averages whether writing `requests` requests takes longer than a
+    /// sync.
     fn outlasts_sync(&self, requests: usize) -> bool {
         let write = self.write_nanos.load(Ordering::Relaxed);
         write.saturating_mul(requests as u64) > self.sync_nanos.load(Ordering::Relaxed)
     }
 
+    /// Yields the CPU once, and returns how the committer goes on waiting for further writes. The
+    /// whole wait is limited to a fraction of the average duration of a sync. `round` counts the
+    /// calls of one wait from 0.
     fn pause(&self, round: u32) -> Wait {
         let now = nanos_since(self.created_at);
 
         // The first round begins a new wait.
         if round == 0 {
-            self.waits_since.store(now, Ordering::Relaxed);
+            self.wait_start_nanos.store(now, Ordering::Relaxed);
         }
 
         thread::yield_now();
-        let waited = now - self.waits_since.load(Ordering::Relaxed);
+        let waited = now - self.wait_start_nanos.load(Ordering::Relaxed);
         let limit = self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT_RATIO;
         next_wait(Duration::from_nanos(waited), Duration::from_nanos(limit))
     }
@@ -370,6 +377,8 @@ impl Drop for GroupCommit {
         }
 
         self.queue.close();
+
+        // `join` skips the calling thread, so the committer does not wait for itself.
         let threads = [self.overlap.take(), self.committer.take()];
         threads.into_iter().flatten().for_each(join);
     }
@@ -392,16 +401,16 @@ impl Drop for Reserved<'_> {
 }
 
 impl Reserved<'_> {
-    /// Hands the reservation over to a request. The queue then returns the capacity, and the write
-    /// of the changes returns the disk space.
+    /// Turns the reservation into a request for the queue. The queue capacity is then released by
+    /// the queue, and the disk space by `DatabaseJournal::write`.
     #[inline]
     fn into_request(
         self,
         changes: Option<Arc<EncodedBatch>>,
         sync: Sync,
     ) -> Request<DatabaseJournal> {
-        // Skip `drop`, which would return both at once. A request without changes writes nothing,
-        // so its disk space has to be returned here.
+        // Skip `drop`, which would release the capacity and the disk space now. A request without
+        // changes never reaches the journal, so its disk space has to be released here.
         let reserved = ManuallyDrop::new(self);
         if changes.is_none() {
             reserved.db.space.release(reserved.disk_bytes);

@@ -3,7 +3,8 @@
 //! # Writes
 //! A write is *staged* when it has been validated and encoded, *published* when readers see it in
 //! memory, and *acknowledged* when the group commit has reported its success. Its *ticket* is its
-//! number in the order of all writes of the store.
+//! number in the order of all writes of the store. A snapshot file is called staged when it has
+//! been written, but no stored record names it yet.
 //!
 //! | method | publishes the write | returns when the write is |
 //! |---|---|---|
@@ -148,7 +149,8 @@ struct LogChange {
 }
 
 impl PendingWrites {
-    /// Returns the first index whose entry may not be on disk yet, or [`NO_CHANGED_INDEX`].
+    /// Returns the first index whose entry may not be in RocksDB yet, or [`NO_CHANGED_INDEX`]. The
+    /// cache must keep the entries from this index on.
     fn pinned_from(&self) -> u64 {
         match self.log_changes.front() {
             Some(change) => change.first_index,
@@ -209,7 +211,8 @@ impl LogMemory {
 
         self.cache.truncate_from(unchanged_up_to.saturating_add(1));
         for run in effect.appended {
-            self.cache_entries(run.first_index, run.places, Arc::clone(changes));
+            let byte_ranges = run.places;
+            self.cache_entries(run.first_index, byte_ranges, Arc::clone(changes));
         }
         self.cache.compact(effect.next.first_index());
 
@@ -220,12 +223,13 @@ impl LogMemory {
         old.snapshot_file().cloned()
     }
 
-    /// Adds appended entries to the cache, and counts them in the metrics.
+    /// Adds the appended entries from `first_index` on to the cache, and counts them in the
+    /// metrics. `places` has the byte range of each entry in `bytes`.
     #[inline]
-    fn cache_entries(&mut self, first: u64, places: Places, bytes: Arc<EncodedBatch>) {
+    fn cache_entries(&mut self, first_index: u64, places: Places, bytes: Arc<EncodedBatch>) {
         metrics::appended(places.iter().map(Range::len));
         self.cache.append(Chunk {
-            first,
+            first: first_index,
             places,
             bytes,
         });
@@ -255,6 +259,7 @@ fn acknowledge(shared: &SharedLog) {
 struct PersistedTracker {
     /// An index up to which the log is certainly durable.
     floor: u64,
+    /// The write that stays tracked until a sync covers it. It can be the same write as `newest`.
     older: Option<UnsyncedWrite>,
     /// The last write of the group, or `None` if that write was durable when it was published.
     newest: Option<UnsyncedWrite>,
@@ -313,7 +318,8 @@ impl PersistedTracker {
 }
 
 impl RaftLog {
-    /// Opens a group, verifies its records and deletes its unreferenced snapshot files.
+    /// Opens a group and verifies its records. If they are intact, deletes the unreferenced
+    /// snapshot files of the group, and the mark that an earlier finding of corruption has left.
     pub(crate) fn open(
         db: Arc<Db>,
         commits: Arc<GroupCommit>,
@@ -322,8 +328,8 @@ impl RaftLog {
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
-        // If corruption has been found before, verify everything, whatever the options say. A
-        // corrupt group has a mark, and a family with a corrupt SST file has its compactions off.
+        // Verify everything, whatever the options say, if corruption has been found before: in this
+        // group, or in an SST file of a column family that can hold entries.
         let was_corrupt = snapshots.is_marked_corrupt(group);
         let depth = match options.verify {
             _ if was_corrupt || db.health.may_logs_be_corrupt() => Depth::Full,
@@ -420,7 +426,7 @@ impl RaftLog {
         self.check_writable()
     }
 
-    /// Waits until a write that another thread has begun to stage is queued or refused.
+    /// Waits until a write that another thread has begun to stage is published or has failed.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn wait_for_writer(&self) {
         drop(self.writer.lock());
@@ -459,7 +465,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Publishes a write that the group commit has already acknowledged.
+    /// Publishes a write that the group commit has already acknowledged. Then trims the entry
+    /// caches to their budget, and deletes the snapshot file that the write has replaced.
     fn publish_committed(&self, staged: Staged, committed: Committed) {
         let mut memory = self.shared.memory.write();
         let replaced_file = self.publish(&mut memory, staged, committed);
@@ -542,9 +549,11 @@ impl RaftLog {
         Ok((ticket, wait_for_result))
     }
 
-    /// Reserves disk space and queue capacity, locks the group and stages a write. Returns the
-    /// reservation, the lock and the staged write. The caller must keep the lock until it has
-    /// published the write.
+    /// Reserves disk space and queue capacity, locks the group and stages a write. The snapshot
+    /// files of a valid write are kept from here on, while a refused write deletes its files.
+    ///
+    /// Returns the reservation, the lock and the staged write. The caller must keep the lock until
+    /// it has published the write.
     #[inline(always)]
     fn begin(
         &self,
@@ -563,7 +572,8 @@ impl RaftLog {
         Ok((reserved, writer, staged))
     }
 
-    /// Publishes one write in memory, queues it and returns its ticket.
+    /// Queues one write, publishes it in memory and returns its ticket. `on_durable` later gets the
+    /// result of the write, unless this call returns an error.
     fn enqueue(
         &self,
         write: Write<'_>,
@@ -608,21 +618,22 @@ impl RaftLog {
         Ok(ticket)
     }
 
-    /// Publishes a write whose callback will [`acknowledge`] it.
+    /// Publishes a queued write, and records it as pending until its callback calls
+    /// [`acknowledge`]. Until then, its entries stay in the cache, and a snapshot file that it
+    /// replaces stays on the disk.
     #[inline]
     fn publish_submitted(&self, memory: &mut LogMemory, staged: Staged, ticket: u64) {
         // Pin the new entries before they enter the cache: RocksDB may not have them yet.
-        let write_number = memory
-            .pending
-            .push(staged.unchanged_up_to.saturating_add(1));
+        let changed_from = staged.unchanged_up_to.saturating_add(1);
+        let write_number = memory.pending.push(changed_from);
         let pinned_from = memory.pending.pinned_from();
         memory.cache.pin(pinned_from);
 
-        let committed = Committed {
+        let not_yet_durable = Committed {
             ticket,
             durable: false,
         };
-        if let Some(file) = self.publish(memory, staged, committed) {
+        if let Some(file) = self.publish(memory, staged, not_yet_durable) {
             let replaced_file = ReplacedFile { write_number, file };
             memory.pending.replaced_files.push_back(replaced_file);
         }
@@ -704,7 +715,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Creates a snapshot file for this group.
+    /// Creates a snapshot file for this group, and returns the writer for its data. The file
+    /// becomes the snapshot of the group only when a later write stores its record.
     pub(crate) fn stage_snapshot(
         &self,
         index: u64,
@@ -743,7 +755,7 @@ impl RaftLog {
         }
     }
 
-    /// Refuses a file that was staged for another store or group.
+    /// Refuses a snapshot file that was written for another store or group.
     pub(crate) fn check_staged(&self, staged: &StagedSnapshot) -> Result<()> {
         staged.check_owner(&self.shared.snapshots, self.group)
     }
@@ -776,7 +788,8 @@ impl RaftLog {
         self.state(|state| state.snapshot.clone())
     }
 
-    /// Opens the data of the stored snapshot.
+    /// Returns a reader of the stored snapshot, or `None` if there is no snapshot. Corruption that
+    /// the open or the reader finds is recorded for the group.
     pub(crate) fn open_snapshot(self: &Arc<Self>) -> Result<Option<SnapshotReader>> {
         let open = |record: &Arc<SnapshotRecord>| {
             let reader = SnapshotReader::open(&self.shared.snapshots, self.group, record)?;

@@ -51,7 +51,8 @@ struct ScannedLog {
     conf_changes: Vec<u64>,
 }
 
-/// Loads the state of a group, which is empty if the group has no records.
+/// Loads and verifies the state of a group, which is empty if the group has no records. `depth`
+/// says how much of the log and of the snapshot is verified.
 ///
 /// # Errors
 /// [`Reason::Corruption`] for the first violation. Nothing was written.
@@ -59,7 +60,8 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     let start = Instant::now();
     let mut decoded = 0;
     let state = load_with(db, group, |empty_log, last, applied| {
-        // The applied index is not verified yet, so it may lie beyond the log.
+        // This closure rebuilds the terms of the log, starting from the terms of an empty log. The
+        // applied index is not verified yet, so it may lie beyond the log.
         let applied = applied.min(last.last_index);
         let known_terms = terms_before_scan(db, group, empty_log, applied, depth)?;
         decoded = last.last_index - known_terms.last();
@@ -87,8 +89,10 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     Ok(state)
 }
 
-/// Returns the terms of the entries that the scan of a load can skip. These are the entries up to
-/// `applied` if `depth` allows it, and otherwise none. `empty_log` ends before the first entry.
+/// Returns the terms of the entries that a load need not read one by one.
+///
+/// `empty_log` holds only the term before the first entry. If `depth` allows the load to skip the
+/// applied entries, a binary search extends it up to `applied`. Otherwise it is returned unchanged.
 fn terms_before_scan(
     db: &Db,
     group: u64,
@@ -99,6 +103,8 @@ fn terms_before_scan(
     let first_index = empty_log.last() + 1;
     let skips_applied = match depth {
         Depth::Full => false,
+        // The SST files have matched their checksums, so it is enough that the segment map lists
+        // every applied entry.
         Depth::AfterChecksums => db.has_extents(group, first_index..applied + 1),
         Depth::Quick => true,
     };
@@ -112,24 +118,25 @@ fn terms_before_scan(
     Ok(empty_log)
 }
 
-/// A `term_of` for [`scan_log`] that accepts each stored term, and fails at the first bad entry.
+/// Accepts the stored term of an entry, and fails if the entry is corrupt or missing. This is the
+/// `resolve_term` callback of a [`scan_log`] that tolerates no corruption.
 pub(crate) fn require_intact(_index: u64, stored_term: Result<u64>) -> Result<Option<u64>> {
     stored_term.map(Some)
 }
 
-/// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about
-/// corrupt and missing entries.
+/// Loads a group and reads all of its entries, but lets `resolve_term` decide about corrupt and
+/// missing entries. Unlike [`load`], it does not verify the snapshot file.
 ///
-/// `term_of` gets each index of the log, with the term or the error found there. It returns the
-/// term to use, or `None` if the term is unknown.
+/// `resolve_term` gets each index of the log, with the term or the error found there. It returns
+/// the term to use, or `None` if the term is unknown.
 ///
 /// # Errors
-/// As [`load`]; the errors of `term_of`.
+/// As [`load`]; the errors of `resolve_term`.
 #[cfg(feature = "tools")]
 pub(crate) fn load_despite_corruption(
     db: &Db,
     group: u64,
-    mut term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
+    mut resolve_term: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<GroupState> {
     load_with(db, group, |empty_log, last, _| {
         scan_log(db, group, empty_log, last, |index, found| {
@@ -139,7 +146,7 @@ pub(crate) fn load_despite_corruption(
                 Err(e) if is_unreadable(&e) => read_term(db, group, index),
                 found => found,
             };
-            term_of(index, found)
+            resolve_term(index, found)
         })
     })
 }
@@ -165,8 +172,8 @@ fn load_with(
     let applied: AppliedConfState = read_required(db, group)?;
     let uncommit: UncommitIndex = read_required(db, group)?;
 
-    // Three records contain the commit index. `uncommit_index` must directly follow the higher of
-    // the other two values.
+    // The records of the hard state and of the last index both contain a commit index, and the
+    // higher value counts. A third record stores the first uncommitted index, which must agree.
     hard_state.commit = hard_state.commit.max(last.commit);
     if Some(uncommit.uncommit_index) != hard_state.commit.checked_add(1) {
         return Err(corrupt_state(
@@ -292,14 +299,14 @@ pub(crate) fn snapshot_file(db: &Db, group: u64) -> Result<Option<SnapshotFile>>
 /// Checks that a group without a record of its first index has no other records either. Any other
 /// record proves that the group exists, and has lost its first index.
 pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
-    let missing = |key: &[u8]| {
+    let lost_first_index = |key: &[u8]| {
         let found = format!("none, but a record at {}", keys::display(key));
         corrupt_state(group, Meta::FirstIndex, "a record", found)
     };
 
     for meta in Meta::STATES {
         if db.records.meta(group, meta)?.is_some() {
-            return Err(missing(&keys::meta(group, meta)));
+            return Err(lost_first_index(&keys::meta(group, meta)));
         }
     }
 
@@ -307,10 +314,10 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     let group_keys = keys::group_range(group);
     let records = &db.records;
     records.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
-        Err(missing(key))
+        Err(lost_first_index(key))
     })?;
     records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
-        Err(missing(&keys::entry(group, index)))
+        Err(lost_first_index(&keys::entry(group, index)))
     })
 }
 
@@ -352,27 +359,28 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
 }
 
 /// Reads all entries after the end of `known_terms`. Checks that their indexes are contiguous, that
-/// their terms never decrease, and that they end at the last index.
+/// their terms never decrease, and that they end at the last index. Returns the terms of the whole
+/// log, and the configuration changes among the entries read.
 ///
-/// `term_of` gets each index with the term or the error found there. It returns the term to use,
-/// `None` if the term is unknown, or an error that ends the scan.
+/// `resolve_term` gets each index with the term or the error found there. It returns the term to
+/// use, `None` if the term is unknown, or an error that ends the scan.
 fn scan_log(
     db: &Db,
     group: u64,
     known_terms: TermIndex,
     last: &LastIndex,
-    term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
+    resolve_term: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<ScannedLog> {
     let mut scan = LogScan {
         group,
         last,
         terms: known_terms,
         conf_changes: Vec::new(),
-        term_of,
+        resolve_term,
     };
 
     // An unreadable SST file ends RocksDB's iteration. Report that as the error of the next entry,
-    // and resume after that entry if `term_of` tolerates the error.
+    // and resume after that entry if `resolve_term` tolerates the error.
     loop {
         // Scan beyond the last index too, where any entry is corruption.
         let remaining_indexes = scan.terms.last() + 1..u64::MAX;
@@ -416,12 +424,13 @@ struct LogScan<'a, F> {
     terms: TermIndex,
     /// The indexes of the configuration changes found so far.
     conf_changes: Vec<u64>,
-    term_of: F,
+    resolve_term: F,
 }
 
 impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
-    /// Verifies the next stored entry, after reporting each index that is missing before it. An
-    /// entry beyond the last index is an error.
+    /// Verifies the stored entry at `index`, adds its term, and notes whether it is a configuration
+    /// change. If the scan has jumped over indexes, each of them is first passed to `resolve_term`
+    /// as a missing entry. An entry beyond the last index is an error.
     fn visit(&mut self, index: u64, value: &[u8]) -> Result<ControlFlow<()>> {
         while self.terms.last() < self.last.last_index {
             let expected = self.terms.last() + 1;
@@ -443,14 +452,16 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
         Err(past_the_end(&keys::entry(self.group, index), self.last).located(self.group, index))
     }
 
-    /// Passes the term or the error found at the next index to `term_of`, and adds the term that
-    /// `term_of` decides on.
+    /// Adds the term of the next index to `terms`, and fails if it is lower than the previous term.
+    ///
+    /// `found` is the stored term, or the error of reading it. `resolve_term` turns it into the
+    /// term to use, into `None` if the term is unknown, or into an error that ends the scan.
     fn push(&mut self, found: Result<u64>) -> Result<()> {
         let index = self.terms.last() + 1;
         let previous = self.terms.last_term();
 
         let found = found.map_err(|e| e.located(self.group, index));
-        let term = match (self.term_of)(index, found)? {
+        let term = match (self.resolve_term)(index, found)? {
             Some(term) => term,
             None if index == self.last.last_index => self.last.last_term,
             // Assume the lowest possible term, which cannot contradict a later entry.

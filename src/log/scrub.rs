@@ -142,7 +142,7 @@ impl Scrubber {
         }))
     }
 
-    /// Starts a pass without pauses.
+    /// Asks the thread to abandon its current pass, and to begin an urgent pass.
     pub(crate) fn request(&self) {
         // A failed send is ignored: the thread has ended because the store is poisoned.
         let _ = self.commands.send(ScrubCommand::Start);
@@ -254,8 +254,10 @@ struct ScrubWorker {
     /// one there. A successful step does not reset it, because the second read of a snapshot file
     /// takes many steps to reach the same place.
     last_failure_at: Option<PassPosition>,
-    /// Whether this pass has left out a part after a failure.
-    has_failed: bool,
+    /// Whether data was skipped since the end of the last pass, because a read failed twice without
+    /// proving corruption.
+    has_skipped_unreadable_data: bool,
+    /// The point at which this pass stops reading the current log or column family.
     horizon: Option<Horizon>,
     /// After a restart, the pass waits until this time for the application to open the group at its
     /// saved position.
@@ -268,7 +270,7 @@ struct ScrubWorker {
     /// pass. A higher count means that a read has found corruption since.
     seen_findings: u64,
     /// The time at which the end of a pass was last logged.
-    reported_at: Option<Instant>,
+    pass_logged_at: Option<Instant>,
 }
 
 impl ScrubWorker {
@@ -296,12 +298,12 @@ impl ScrubWorker {
             position,
             check: None,
             last_failure_at: None,
-            has_failed: false,
+            has_skipped_unreadable_data: false,
             horizon: None,
             awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
             usual_pause,
             is_urgent: false,
-            reported_at: None,
+            pass_logged_at: None,
         }
     }
 
@@ -319,6 +321,8 @@ impl ScrubWorker {
             };
             pause = pause.saturating_sub(POLL_INTERVAL);
 
+            // A request always begins a new urgent pass. Corruption that a read has found begins
+            // one only if none is running, and no corruption is confirmed yet (invariant 2).
             let has_unconfirmed_finding =
                 !self.has_confirmed_corruption() && self.db.health.findings() != self.seen_findings;
             if is_requested || (has_unconfirmed_finding && !self.is_urgent) {
@@ -401,7 +405,7 @@ impl ScrubWorker {
                     return Err(e);
                 }
 
-                self.has_failed = true;
+                self.has_skipped_unreadable_data = true;
                 self.status.lock().failure = Some(e.to_string());
                 self.move_to_next_part()
             }
@@ -431,7 +435,8 @@ impl ScrubWorker {
         Ok(Pass::Continues)
     }
 
-    /// Reads one step of the open groups, and returns whether the pass goes on.
+    /// Verifies about `STEP_BYTES` of the logs and snapshots of the open groups, in the order of
+    /// their ids. Returns `Pass::Ended` after the last group.
     fn read_groups(&mut self) -> Result<Pass> {
         let mut bytes = 0;
         while let Some(group) = self.position.group
@@ -461,6 +466,9 @@ impl ScrubWorker {
 
             let checked_bytes = check.advance(STEP_BYTES)?;
             self.position.index = check.next_index();
+
+            // `None` means that the group is finished. Charge some bytes for that too, so that many
+            // empty groups do not keep the thread busy.
             bytes += checked_bytes.unwrap_or(GROUP_BYTES_MIN);
 
             let is_group_finished = checked_bytes.is_none();
@@ -497,11 +505,14 @@ impl ScrubWorker {
         Ok(())
     }
 
-    /// Returns `next`, unless it lies beyond the [`Horizon`] of its log or column family. In that
-    /// case, returns the position after that log or family.
+    /// Skips the keys that were appended after the pass entered the current log or column family
+    /// (invariant 4). On entering one, records its end as the [`Horizon`].
+    ///
+    /// Returns `next` if it lies within the horizon, and otherwise the position after that log or
+    /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
-        // Where the logs lie one after another in the raft family, each grows at its own end, and
-        // so needs its own horizon.
+        // If the entries are in the raft column family, they are sorted by group. Each log then
+        // grows at the end of its own key range, and so needs its own horizon.
         let group = match keys::parse(&next.key) {
             Some(Key::Entry(group, _)) if next.family == self.db.families.raft_family() => {
                 Some(group)
@@ -528,7 +539,8 @@ impl ScrubWorker {
         next
     }
 
-    /// Returns the current end of the log of `group`, or that of `family` if there is no group.
+    /// Returns the current end of the log of `group`. Without a group, returns the end of the SST
+    /// files of `family`.
     fn current_horizon(&self, family: &str, group: Option<u64>) -> Horizon {
         let last_key = match group {
             Some(group) => recovery::stored_range(&self.db, group)
@@ -542,8 +554,10 @@ impl ScrubWorker {
         }
     }
 
-    /// Skips to the next group or column family, and returns whether the pass continues. The
-    /// remaining families are still read, so that the scrub finds their corruption before a
+    /// Moves the position past the current group, or past the column family whose read has failed.
+    /// Returns whether the pass continues.
+    ///
+    /// The later families are still read, so that the scrub finds their corruption before a
     /// compaction does.
     fn move_to_next_part(&mut self) -> Pass {
         self.check = None;
@@ -571,20 +585,26 @@ impl ScrubWorker {
         Pass::Continues
     }
 
-    /// Resets the position for the next pass, and publishes the results of this one.
+    /// Resets the worker for the next pass, and publishes the results of this pass in the status.
+    ///
+    /// The status loses its corruption if no column family or open group is known to be corrupt any
+    /// more, and its failure if no unreadable data was skipped. The end of an urgent pass is always
+    /// logged, and the end of a routine pass at most once per `REPORT_INTERVAL`.
     fn end_pass(&mut self) {
-        let should_report = self.is_urgent
+        let should_log = self.is_urgent
             || self
-                .reported_at
+                .pass_logged_at
                 .is_none_or(|time| time.elapsed() >= REPORT_INTERVAL);
 
         self.position = PassPosition::default();
         self.check = None;
         self.is_urgent = false;
         self.last_failure_at = None;
+
+        // The next pass must also read the keys that were appended during this pass.
         self.horizon = None;
 
-        let is_repaired = self.has_confirmed_corruption() && self.is_store_intact();
+        let is_repaired = self.has_confirmed_corruption() && self.has_no_known_corruption();
         if is_repaired {
             log::warn!(
                 "the store is intact on the disk; unless the corrupt data was deleted or \
@@ -594,25 +614,25 @@ impl ScrubWorker {
 
         let mut status = self.status.lock();
         status.passes += 1;
-        if !std::mem::take(&mut self.has_failed) {
+        if !std::mem::take(&mut self.has_skipped_unreadable_data) {
             status.failure = None;
         }
         if is_repaired {
             status.corruption = None;
         }
 
-        if should_report {
+        if should_log {
             let pass = status.passes;
             let outcome = status.summary();
             drop(status);
 
             log::debug!("finished scrub pass {pass}: {outcome}");
-            self.reported_at = Some(Instant::now());
+            self.pass_logged_at = Some(Instant::now());
         }
     }
 
     /// Returns whether no column family and no open group is known to be corrupt.
-    fn is_store_intact(&self) -> bool {
+    fn has_no_known_corruption(&self) -> bool {
         let first_log = (self.next_log)(0);
         let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors(first_log, log_after);

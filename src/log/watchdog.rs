@@ -69,7 +69,7 @@ fn watch(db: &Db, stopped: &mpsc::Receiver<()>) {
             }
         }
 
-        // A failed check poisons the store, so nothing is left to watch.
+        // `check_presence` poisons the store if its files are gone, so nothing is left to watch.
         if db.wal.check_presence().is_err() {
             break;
         }

@@ -97,8 +97,10 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
     })
 }
 
-/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of
-/// another term, a configuration change, or to be compressed.
+/// Encodes an extension. `end` must be the result of [`end_after`] for this write.
+///
+/// Returns `None` if the write needs the general path after all: an entry is invalid, has another
+/// term, is a configuration change, or has to be compressed.
 #[inline]
 pub(crate) fn stage(
     db: &Db,
@@ -119,18 +121,18 @@ pub(crate) fn stage(
 
     // The first pass checks the entries and computes the exact size of the batch.
     let unchanged_up_to = entries.first()?.index - 1;
-    let mut index = unchanged_up_to;
-    let mut bytes = keys.last_index.put_len(last_index_record.len());
+    let mut expected_index = unchanged_up_to;
+    let mut batch_len = keys.last_index.put_len(last_index_record.len());
     if let Some(records) = &commit_records {
-        bytes += keys.hard_state.put_len(records.hard_state.bytes().len());
-        bytes += keys
+        batch_len += keys.hard_state.put_len(records.hard_state.bytes().len());
+        batch_len += keys
             .uncommit_index
             .put_len(records.uncommit_index.bytes().len());
     }
     for entry in entries {
         let len = record::entry_len(entry, None);
-        index = index.checked_add(1)?;
-        if entry.index != index
+        expected_index = expected_index.checked_add(1)?;
+        if entry.index != expected_index
             || entry.term != last.last_term
             || is_conf_change(entry)
             || db.records.compresses(entry)
@@ -138,12 +140,12 @@ pub(crate) fn stage(
             return None;
         }
         check_len("record", len).ok()?;
-        bytes += keys.entry.put_len(len);
+        batch_len += keys.entry.put_len(len);
     }
 
     // The second pass encodes them. The buffer gets the exact size, because `finish` would need
     // another allocation for a buffer with spare capacity.
-    let mut changes = BatchEncoder::with_capacity(bytes);
+    let mut changes = BatchEncoder::with_capacity(batch_len);
     let mut places = Places::with_capacity(entries.len());
 
     // The key of an entry contains the number of its segment, which may have changed since the last
@@ -156,8 +158,8 @@ pub(crate) fn stage(
         places.push(changes.put(&keys.entry, len, encode).ok()?);
     }
 
-    // List the new entries, so that the writer can update the segment map. Their puts begin
-    // directly after the header of the batch.
+    // Note in the batch which entries it appends, so that the thread that writes it can update the
+    // segment map. The puts of the entries begin directly after the header of the batch.
     let op = EntryOp::Append {
         key_end: keys.entry.key_end(),
     };
@@ -168,7 +170,8 @@ pub(crate) fn stage(
         HEADER_LEN,
     );
 
-    // The state records follow the entries, in the same order as on the general path.
+    // The state records follow the entries, in the same order as on the general path. Each is noted
+    // in the batch too, so that the store can update its copy of these records in memory.
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
         db.records.list_meta(&mut changes, group, meta, place);

@@ -11,10 +11,12 @@ use crate::error::{Error, Reason, Result};
 use crate::format::record::HardState;
 use crate::log::group_state::GroupState;
 
-/// The contents of a `Ready` without entries that can show that it originally had some.
+/// The evidence that a `Ready` without entries may originally have had some.
 #[derive(Default, PartialEq)]
 pub(super) struct Expectations {
+    /// Whether raft asks for a sync, as it does for entries, a snapshot, a new term or a vote.
     must_sync: bool,
+    /// Whether the node has just become the leader, and has therefore appended an empty entry.
     becomes_leader: bool,
     /// The highest acknowledgement among the messages of the `Ready`.
     acknowledgement: Option<Acknowledgement>,

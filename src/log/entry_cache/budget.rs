@@ -91,7 +91,8 @@ impl CacheBudget {
         self.used() > self.bytes_max - slack
     }
 
-    /// Returns the last position that may be evicted together with the `oldest` one.
+    /// Returns the highest position that a cache may evict together with its chunk at position
+    /// `oldest`. Chunks within this fraction of the budget count as equally old.
     pub(super) fn evictable_with(&self, oldest: u64) -> u64 {
         oldest.saturating_add((self.bytes_max / BUDGET_PARTS) as u64)
     }

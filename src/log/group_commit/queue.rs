@@ -215,7 +215,7 @@ struct QueueState<J: Journal> {
     waiters: Waiters,
     last_ticket: u64,
     /// The last ticket whose sync may take place. Only [`CommitQueue::hold_syncs`] sets a limit.
-    sync_limit: u64,
+    sync_ticket_max: u64,
     /// Whether a thread holds the writing role.
     writing: bool,
     /// Whether a thread holds the syncing role.
@@ -261,7 +261,7 @@ impl<J: Journal> QueueState<J> {
             backlog: Backlog::default(),
             waiters: Waiters::default(),
             last_ticket: 0,
-            sync_limit: u64::MAX,
+            sync_ticket_max: u64::MAX,
             writing: false,
             syncing: false,
             acknowledging: false,
@@ -337,7 +337,7 @@ impl<J: Journal> QueueState<J> {
 
         // Take the requests before the first one that still needs a sync. A request whose sync a
         // test holds counts as unsynced.
-        let durable_ticket = durable_ticket.min(self.sync_limit);
+        let durable_ticket = durable_ticket.min(self.sync_ticket_max);
         let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
         match self.unacknowledged.iter().position(awaits_sync) {
             Some(0) => VecDeque::new(),
@@ -352,7 +352,7 @@ impl<J: Journal> QueueState<J> {
     /// Returns whether the thread that wrote `batch` may acknowledge it without the committer.
     /// Every earlier request must be acknowledged, and the batch must consist of requests that need
     /// no sync and whose callers use [`CommitQueue::wait_written`].
-    fn completes_at_once(&self, batch: &VecDeque<AcceptedRequest<J>>) -> bool {
+    fn writer_may_acknowledge(&self, batch: &VecDeque<AcceptedRequest<J>>) -> bool {
         let needs_committer = |accepted: &AcceptedRequest<J>| {
             accepted.request.sync || !accepted.request.caller_writes
         };
@@ -362,9 +362,11 @@ impl<J: Journal> QueueState<J> {
         !self.failed && is_next_in_order && !batch.iter().any(needs_committer)
     }
 
-    /// Counts the callers of the `completed` requests that are likely to give the committer another
-    /// one. A [pipeline](Request::pipeline) counts once, and a caller that writes by itself does
-    /// not count.
+    /// Counts the callers of the `completed` requests that are likely to submit another request,
+    /// for which the committer should wait.
+    ///
+    /// A [pipeline](Request::pipeline) counts once, however many requests it has. A caller that
+    /// writes on its own thread does not count.
     fn returning_callers(&self, completed: &VecDeque<AcceptedRequest<J>>) -> usize {
         let mut callers = 0;
         let mut pipelines = BTreeSet::new();
@@ -395,10 +397,11 @@ impl<J: Journal> QueueState<J> {
         }
     }
 
-    /// Returns whether a written request needs a sync, and the syncing role is free.
+    /// Returns whether a written request needs a sync, and the syncing role is free. Returns false
+    /// after a failure, and ignores the requests whose syncs a test holds back.
     fn wants_sync(&self, durable_ticket: u64) -> bool {
         let awaits_sync = |accepted: &AcceptedRequest<J>| {
-            accepted.awaits_sync(durable_ticket) && accepted.ticket <= self.sync_limit
+            accepted.awaits_sync(durable_ticket) && accepted.ticket <= self.sync_ticket_max
         };
         !self.syncing && !self.failed && self.unacknowledged.iter().any(awaits_sync)
     }
@@ -443,15 +446,15 @@ impl<J: Journal> CommitQueue<J> {
     /// moment at which submitted writes become durable.
     pub(crate) fn hold_syncs(&self) {
         let mut state = self.state.lock();
-        state.sync_limit = state.last_ticket;
+        state.sync_ticket_max = state.last_ticket;
     }
 
-    /// Lets [held](Self::hold_syncs) syncs run for a caller that blocks until its enqueued request
-    /// is completed.
+    /// Lets the requests up to `ticket` be synced although a test [holds](Self::hold_syncs) the
+    /// syncs. A caller does this before it blocks for the result of an enqueued request.
     pub(crate) fn allow_syncs_through(&self, ticket: u64) {
         let mut state = self.state.lock();
-        if state.sync_limit < ticket {
-            state.sync_limit = ticket;
+        if state.sync_ticket_max < ticket {
+            state.sync_ticket_max = ticket;
             self.wake(&state);
         }
     }
@@ -487,7 +490,7 @@ impl<J: Journal> CommitQueue<J> {
         let ticket = self.push(&mut state, request, done);
 
         // This caller blocks, so its sync must run even if a test holds the syncs.
-        state.sync_limit = state.sync_limit.max(ticket);
+        state.sync_ticket_max = state.sync_ticket_max.max(ticket);
         drop(state);
 
         completion.wait().map(|()| ticket)
@@ -518,12 +521,12 @@ impl<J: Journal> CommitQueue<J> {
         Ok(())
     }
 
-    /// Returns reserved capacity that no request will use.
+    /// Gives back reserved capacity that no request will use.
     pub(crate) fn release(&self, size: Size) {
         self.release_locked(&mut self.state.lock(), size);
     }
 
-    /// Returns reserved capacity, and wakes the callers that wait for some.
+    /// Gives back reserved capacity, and wakes the callers that wait for capacity.
     fn release_locked(&self, state: &mut QueueState<J>, size: Size) {
         state.return_capacity(size);
         self.journal.backlog_is(state.backlog);
@@ -590,12 +593,14 @@ impl<J: Journal> CommitQueue<J> {
         });
         self.journal.backlog_is(state.backlog);
 
+        // The committer may be asleep in `wait_for_writers` until this request arrives.
         if ticket == state.awaited_ticket {
             self.writers_arrived.notify_one();
         }
         if caller_writes {
-            // No thread is woken, because the caller writes the request itself. The request is not
-            // one of those that the committer may be waiting for, so move the end of that wait.
+            // No thread is woken, because the caller writes the request itself. If the committer
+            // still expects requests of other callers, this request has taken one of their tickets,
+            // so the last expected ticket is one higher.
             if state.expected_ticket >= ticket {
                 state.expected_ticket += 1;
             }
@@ -612,7 +617,7 @@ impl<J: Journal> CommitQueue<J> {
         state.closed = true;
 
         // The remaining requests need their syncs, even if a test holds them.
-        state.sync_limit = u64::MAX;
+        state.sync_ticket_max = u64::MAX;
         self.overlap_wakeup.notify_all();
         self.committer_wakeup.notify_all();
     }
@@ -679,15 +684,18 @@ impl<J: Journal> CommitQueue<J> {
         }
     }
 
-    /// Returns whether the committer may write. Between two syncs it writes about as much as fits
-    /// into one write.
+    /// Returns whether the committer may write the queued requests now.
+    ///
+    /// It does not write during a sync. Once `merge_bytes_max` bytes are unsynced and a request
+    /// waits for a sync, that sync has to come first.
     fn may_write(&self, state: &QueueState<J>) -> bool {
-        let must_sync_first = || self.has_written_enough(state) && state.wants_sync(self.durable());
+        let must_sync_first =
+            || self.has_full_batch_unsynced(state) && state.wants_sync(self.durable());
         state.can_write() && !state.syncing && !must_sync_first()
     }
 
     /// Returns whether the writes since the last sync have reached the size of one merged write.
-    fn has_written_enough(&self, state: &QueueState<J>) -> bool {
+    fn has_full_batch_unsynced(&self, state: &QueueState<J>) -> bool {
         state.unsynced_bytes >= self.limits.merge_bytes_max
     }
 
@@ -715,7 +723,7 @@ impl<J: Journal> CommitQueue<J> {
         }
 
         let has_large_batch = state.queued.len() >= WRITES_AT_ONCE_MIN && self.may_write(state);
-        if has_large_batch || self.has_written_enough(state) {
+        if has_large_batch || self.has_full_batch_unsynced(state) {
             return false;
         }
 
@@ -724,8 +732,10 @@ impl<J: Journal> CommitQueue<J> {
         requests.any(|accepted| accepted.request.sync)
     }
 
-    /// Waits a moment for the callers of the last acknowledgement: if the next sync begins without
-    /// their writes, they wait for two syncs.
+    /// Waits briefly, with the lock released, for the callers that were just acknowledged to submit
+    /// again. A request that misses the next sync would have to wait for that sync and for its own.
+    ///
+    /// The committer spins first, and then sleeps; the journal decides for how long.
     fn wait_for_writers<'a>(
         &'a self,
         mut state: MutexGuard<'a, QueueState<J>>,
@@ -755,7 +765,8 @@ impl<J: Journal> CommitQueue<J> {
             }
             Wait::Spin | Wait::Sleep(_) => {}
 
-            // Give up on the remaining callers: every queue has reached ticket 0.
+            // Give up on the remaining callers. With an expected ticket of 0,
+            // `should_wait_for_writers` returns false until an acknowledgement sets a new one.
             Wait::End => state.expected_ticket = 0,
         }
         state
@@ -776,7 +787,8 @@ impl<J: Journal> CommitQueue<J> {
             .admits(place, state.backlog.bytes, self.limits.bytes_max)
     }
 
-    /// Wakes the threads that have work, and no others: a wake-up costs more than a write.
+    /// Wakes the committer and the overlap thread, each only if it may have work, because a wake-up
+    /// costs more than a write.
     fn wake(&self, state: &QueueState<J>) {
         let has_requests_to_complete =
             !state.unacknowledged.is_empty() || (state.failed && !state.writing);
@@ -837,7 +849,10 @@ impl<J: Journal> CommitQueue<J> {
     }
 
     /// Takes the writing role, and writes the next requests as one batch with the lock released.
-    /// The committer acknowledges them later, unless [`QueueState::completes_at_once`] holds.
+    /// `can_write` must hold, so the batch is not empty.
+    ///
+    /// If [`QueueState::writer_may_acknowledge`] holds, this thread also acknowledges the requests.
+    /// Otherwise the committer completes them later.
     fn write_queued<'a>(
         &'a self,
         mut state: MutexGuard<'a, QueueState<J>>,
@@ -859,7 +874,7 @@ impl<J: Journal> CommitQueue<J> {
         // Free the buffers before taking the lock again, so that no other thread waits for that.
         drop(changes);
 
-        let ticket = batch.back().map_or(0, |last| last.ticket);
+        let last_ticket = batch.back().map_or(0, |last| last.ticket);
         let bytes: usize = batch
             .iter()
             .map(|accepted| accepted.request.size.bytes)
@@ -869,12 +884,12 @@ impl<J: Journal> CommitQueue<J> {
         state.writing = false;
         state.unsynced_bytes += bytes;
         state.stats.batches += u64::from(has_changes);
-        if let Err(cause) = self.end_write(&mut state, ticket, written) {
+        if let Err(cause) = self.end_write(&mut state, last_ticket, written) {
             // The first request reports the cause, and the others the refusal (invariant 5).
             if let Some(first) = batch.front_mut() {
                 first.cause = Some(Box::new(cause));
             }
-        } else if state.completes_at_once(&batch) {
+        } else if state.writer_may_acknowledge(&batch) {
             state = self.acknowledge(state, batch);
             self.wake(&state);
             return state;
@@ -955,8 +970,10 @@ impl<J: Journal> CommitQueue<J> {
         self.write_ended.notify_all();
     }
 
-    /// Returns the capacity of the `completed` requests, and runs their callbacks in order with the
-    /// lock released. After a failure, each callback gets an error.
+    /// Releases the capacity of the `completed` requests, and runs their callbacks in order with
+    /// the lock released. After a failure, each callback gets an error.
+    ///
+    /// Also sets the number of new requests for which the committer waits before its next sync.
     fn acknowledge<'a>(
         &'a self,
         mut state: MutexGuard<'a, QueueState<J>>,

@@ -43,7 +43,7 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Returns the place of a request that arrives now.
+    /// Returns the place that a request would get if it arrived now, without adding the request.
     pub(crate) fn last_place(&self, size: Size) -> Place {
         Place {
             size,
@@ -96,10 +96,11 @@ impl Waiters {
             .sum();
 
         // Unbounded requests that arrived later and are still queued do not count (invariant 1).
-        // The counters are running totals, so these are the bytes accepted after both the arrival
-        // of this request and the last returned byte.
-        let later_unbounded_bytes =
-            self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);
+        // Treat all unbounded bytes as one stream, in which the counters are offsets. The returned
+        // bytes and the bytes before this request are both prefixes of it, so subtract the longer
+        // one.
+        let earlier_or_returned_bytes = self.unbounded_returned.max(place.unbounded_before);
+        let later_unbounded_bytes = self.unbounded_accepted - earlier_or_returned_bytes;
 
         let bytes_ahead = backlog_bytes as u64 - later_unbounded_bytes + earlier_waiting_bytes;
         bytes_ahead == 0 || bytes_ahead + bytes as u64 <= bytes_max as u64

@@ -22,8 +22,11 @@ impl RaftLog {
         self.corruption.read().cause.clone()
     }
 
-    /// Records the error of a read if it may be due to corruption. The caller must hold no lock of
-    /// the group, because the application's corruption callback may run.
+    /// Marks the group on the disk if a read has failed with corruption, an I/O error or an error
+    /// of RocksDB. Corruption is also recorded in memory, and reported to the store.
+    ///
+    /// The caller must hold no lock of the group, because the application's corruption callback may
+    /// run.
     pub(super) fn record_read_error(&self, error: &Error) {
         if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
             // This error does not prove corruption. Mark the group anyway, or a quick open would
@@ -123,7 +126,8 @@ impl LogCheck {
         read
     }
 
-    /// Reads the next entries and returns their size, or `None` if no entries are left to check.
+    /// Verifies about `bytes_max` bytes of entries. Returns the bytes read, which may be 0, or
+    /// `None` if no entries are left to check.
     fn read_entries(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let (first, last) = self
             .log

@@ -117,7 +117,8 @@ impl<'a> MultiGroupWrite<'a> {
             GroupChange::Destroy(..) => None,
         });
 
-        // The greatest kind of bulk write is the one that needs the most free disk space.
+        // `BulkWrite` is ordered by the free disk space that a write needs, so the maximum selects
+        // the strictest check.
         let reserved = commits
             .reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)
             .map_err(events::store_batch_refused)?;
@@ -141,7 +142,8 @@ impl<'a> MultiGroupWrite<'a> {
                 GroupChange::Write(log, part) => {
                     let part = std::mem::take(part);
                     let result = write.add_write(log, &part);
-                    if part.rare_parts.is_some() {
+                    let may_have_files = part.rare_parts.is_some();
+                    if may_have_files {
                         held_writes.push(part);
                     }
                     (log.group, result)
@@ -225,7 +227,8 @@ impl<'a> MultiGroupWrite<'a> {
         }
     }
 
-    /// Commits the write, then publishes the new states in memory.
+    /// Commits the write, publishes the new states in memory, and deletes the files of the
+    /// destroyed groups.
     ///
     /// # Errors
     /// As [`Reserved::commit`].
@@ -280,7 +283,7 @@ impl<'a> MultiGroupWrite<'a> {
             }
             on_durable(result);
         });
-        let ticket = submitted.map_err(|(error, _)| error)?;
+        let ticket = submitted.map_err(|(error, _uncalled_callback)| error)?;
 
         for part in self.parts {
             if let Some(group) = groups.get(part.group_position)
@@ -295,7 +298,8 @@ impl<'a> MultiGroupWrite<'a> {
             }
         }
 
-        // The last loop has unlocked the memories, as a trim requires. All groups share one budget.
+        // All groups share one cache budget, so any group can trim it. A trim locks the memories,
+        // whose guards the loop above has dropped.
         if let Some(group) = groups.first() {
             group.log.cache_budget.trim();
         }

@@ -40,7 +40,10 @@ impl RaftLog {
         Ok(fetched.entries)
     }
 
-    /// Reads like [`RaftLog::fetch`], but records neither errors nor metrics.
+    /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
+    ///
+    /// Unlike [`RaftLog::fetch`], it records neither errors nor metrics. `caching` says whether the
+    /// read may fill the block cache of RocksDB.
     pub(super) fn read(
         &self,
         low: u64,
@@ -53,7 +56,8 @@ impl RaftLog {
         }
 
         // Either a concurrent write changed the log, or the disk is corrupt. Read again with writes
-        // blocked to find out.
+        // blocked to find out. The callback of a write must not do so: the holder of `writer` may
+        // be waiting for the thread that runs the callback.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size, caching)? {
@@ -182,7 +186,8 @@ impl RaftLog {
         Ok(memory)
     }
 
-    /// Reads the entries of `range` from RocksDB until the size limit is reached.
+    /// Adds the entries of `range` from RocksDB to `fetched`, until its size limit is reached. The
+    /// caller has to check that no entry is missing.
     fn read_uncached(
         &self,
         range: Range<u64>,
@@ -275,8 +280,11 @@ impl FetchedEntries {
         !self.is_full
     }
 
-    /// Adds the cached entries from `next` on. Returns the range before the first cached entry that
-    /// has to be read from RocksDB, which is empty if the read is complete.
+    /// Continues the read in the cache, and returns the range that has to come from RocksDB first.
+    ///
+    /// If the entry at `next` is cached, the cache completes the read, because it extends to the
+    /// end of the log. The range is then empty. Otherwise no entry is added, and the range ends at
+    /// the first cached entry or at `high`.
     fn take_cached(&mut self, cache: &EntryCache) -> Range<u64> {
         if self.is_full || self.next >= self.high {
             return self.next..self.next;
