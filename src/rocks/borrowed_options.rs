@@ -33,7 +33,8 @@ const UNREADABLE_OPTIONS: &str = "OPTIONS";
 /// The names and values in a section of the file.
 type Section<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Checks the options of the open database at `path` for a store in `family`.
+/// Checks the options of the open database at `path` for a store in `family`. `accepted` has the
+/// names of the doubtful or unknown options whose risk the caller accepts.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`]; [`Reason::Io`]: the options cannot be read.
@@ -164,7 +165,10 @@ impl<'a> Doubts<'a> {
         }
     }
 
-    /// Refuses the unsafe values of a section, and adds the doubtful ones.
+    /// Checks the options of a section whose values `rows` restricts. Fails at an unsafe value, and
+    /// records a doubt for a doubtful value or a missing option (invariant 3).
+    ///
+    /// `field` is the argument of the open that the error names.
     fn check_values(
         &mut self,
         field: &'static str,
@@ -230,6 +234,7 @@ impl<'a> Doubts<'a> {
 pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
     let mut batch = WriteBatch::default();
     if let Some(family) = rocks.cf_handle(family) {
+        // The store's keys in a borrowed family begin with `/`, so they lie above this range.
         batch.delete_range_cf(&family, [0], [1]);
     }
     #[cfg(rust_rocksdb)]

@@ -95,19 +95,19 @@ impl Db {
     /// # Errors
     /// As [`Writer::write`](crate::rocks::wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        let switches = self.wal.switches();
+        let switches_before = self.wal.switches();
         self.records.write(&mut self.wal.lock(), batches)?;
 
         // A switch of the WAL starts a flush, which can trigger a compaction of the application's
         // families. Check its space now, because the reclaimer's next round could be too late.
-        if self.wal.switches() != switches {
+        if self.wal.switches() != switches_before {
             self.plan_application_compactions();
         }
         Ok(())
     }
 
-    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of
-    /// their size in SST files.
+    /// Reads the records of the raft family in `[low, high)`, and returns an upper bound of their
+    /// size in SST files. The bound is `u64::MAX` if a close cancels the scan.
     pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         if high.is_some_and(|high| high <= low) {
             return Ok(0);
@@ -163,7 +163,8 @@ impl Db {
         Ok(map.parts(group, indexes).map(|part| part.bytes).sum())
     }
 
-    /// Closes the database and returns its lock.
+    /// Closes the database by dropping it, but returns the lock of the store's directory, so that
+    /// the caller keeps exclusive access. Returns `None` if the database held no such lock.
     #[cfg(feature = "tools")]
     pub(in crate::rocks) fn close(mut self) -> Option<Lock> {
         self._locks._store.take()

@@ -83,7 +83,8 @@ impl Families {
         matches!(self.ownership, Ownership::Borrowed { .. })
     }
 
-    /// Returns the column families that the store is responsible for.
+    /// Returns the names of all column families if the store has opened the database for writing.
+    /// For a borrowed or read-only database, returns only the name of the raft family.
     pub(super) fn names(&self) -> &[String] {
         match &self.ownership {
             Ownership::Owned { names, .. } => names,
@@ -142,7 +143,8 @@ impl Families {
         })
     }
 
-    /// Converts an error of RocksDB; corruption becomes [`Reason::Corruption`].
+    /// Returns a function for `map_err` that converts RocksDB's error in the operation `op`.
+    /// Corruption becomes [`Reason::Corruption`].
     pub(super) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
         database_error(op, self.rocks.path())
     }
@@ -210,7 +212,8 @@ impl Families {
             .unwrap_or(0)
     }
 
-    /// Returns the disk space that the deletion of all rows in these families would free.
+    /// Returns the size of these families' SST files, except for the files that a backup keeps by a
+    /// hard link. The deletion of all rows in the families would free this much disk space.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn unlinked_sst_bytes(&self, families: &[String]) -> Result<u64> {
         let mut ssts = self.live_ssts()?;
@@ -314,8 +317,8 @@ impl Families {
             .sum()
     }
 
-    /// Returns the size of the SST files that RocksDB merges, which are all but those of the
-    /// segments.
+    /// Returns the total size of the SST files in the families without segments. RocksDB's
+    /// compactions merge these files, whereas they normally only move a segment to another level.
     pub(super) fn merged_sst_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
         self.names()
@@ -339,7 +342,8 @@ impl Families {
         !are_disjoint
     }
 
-    /// Returns whether an SST file of this family is missing.
+    /// Returns whether RocksDB lists an SST file of this family that does not exist on the disk. An
+    /// error of the listing or of the file system does not count as a missing file.
     pub(super) fn lacks_sst(&self, family: &str) -> bool {
         let is_missing = |sst: &LiveFile| matches!(self.path_of(sst).try_exists(), Ok(false));
         self.live_ssts()
@@ -380,7 +384,8 @@ impl Families {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }
 
-    /// Returns the highest key in the SST files of a family.
+    /// Returns the highest key in the SST files of a family, or `None` if the family has no such
+    /// file or RocksDB cannot list the files.
     pub(crate) fn last_sst_key(&self, family: &str) -> Option<Vec<u8>> {
         let files = self.rocks.live_files().ok()?.into_iter();
         let files = files.filter(|file| file.column_family_name == family);

@@ -60,8 +60,8 @@ impl OldSsts {
             .collect())
     }
 
-    /// Deletes these SST files from the closed database at `path`. All their records are in newer
-    /// SST files.
+    /// Opens the closed database at `path`, and deletes these SST files from it. The caller must
+    /// have written all their live records to newer SST files.
     ///
     /// # Errors
     /// [`Reason::Corruption`], [`Reason::Rocks`]: some old files may be left, including the corrupt
@@ -69,7 +69,8 @@ impl OldSsts {
     pub(super) fn delete(&self, path: &Path, wal_dir: &Path) -> Result<()> {
         let rocks = open_fifo(path, wal_dir, self.family)?;
 
-        // FIFO compaction starts only if level 0 has a file, and empty logs leave no new one there.
+        // FIFO compaction starts only if level 0 has a file. If the family had no records to write
+        // again, as with empty logs, it has no new file there.
         let new_ssts = self.newer_ssts(&rocks)?;
         if new_ssts.is_empty() {
             // Delete the files of the other levels directly. They are the oldest.
@@ -154,13 +155,16 @@ fn delete_below_level_zero(rocks: &DB, family: &str) -> Result<()> {
         return Ok(());
     };
 
-    // No key of the store begins with the highest byte.
+    // The range covers all keys, because no key of the store begins with the highest byte. RocksDB
+    // leaves the files of level 0 out by itself.
     rocks
         .delete_file_in_range_cf(&family, [u8::MIN], [u8::MAX])
         .map_err(database_error(RocksOp::Write, rocks.path()))
 }
 
-/// Deletes the oldest SST files of a family until the others have at most `bytes_max` bytes.
+/// Deletes the oldest SST files of a family until the others have at most `bytes_max` bytes, and
+/// waits for that. `rocks` must come from `open_fifo` for this family. The size limit and the
+/// family's automatic compactions stay in force until `rocks` is closed.
 pub(super) fn delete_oldest(rocks: &DB, family: &str, bytes_max: usize) -> Result<()> {
     let Some(family) = rocks.cf_handle(family) else {
         return Ok(());

@@ -75,8 +75,8 @@ pub(super) fn write_new(rocks: &DB) -> Result<()> {
     rocks.flush_wal(sync).map_err(failed(RocksOp::Sync))
 }
 
-/// Returns the first record of a new sync marker for a store's own database. The record covers all
-/// writes so far, so they must be durable.
+/// Returns the first record of a new sync marker for a store's own database. The record declares
+/// all writes so far as synced, so the caller must have made them durable.
 pub(super) fn marker_of(rocks: &DB) -> Result<MarkerRecord> {
     let failed = Error::rocks(RocksOp::Read);
     Ok(MarkerRecord {

@@ -126,7 +126,9 @@ impl SstHealth {
         corruption.collect()
     }
 
-    /// Converts the error of a read; corruption suspends the compactions of the family.
+    /// Converts RocksDB's error from a read of `family`. If the error is corruption, also suspends
+    /// the family's compactions, counts the finding, and notifies the application unless the family
+    /// was already known to be corrupt.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
 
@@ -141,7 +143,8 @@ impl SstHealth {
         if error.is_corruption() {
             let is_new = self.suspend(family, cause);
             let new_error = if is_new { Some(&error) } else { None };
-            self.found_corruption(None, Some(family), new_error);
+            let group = None;
+            self.found_corruption(group, Some(family), new_error);
         }
         error
     }
@@ -173,7 +176,9 @@ impl SstHealth {
         self.findings.load(Ordering::Relaxed)
     }
 
-    /// Suspends the compactions of a corrupt family. Returns false if they were suspended already.
+    /// Suspends the compactions of a corrupt family, and records the corruption for the next open.
+    /// Returns whether the suspension is new; false if the database is read-only or open for a
+    /// tool.
     fn suspend(&self, family: &str, cause: String) -> bool {
         let Some(suspensions) = &self.suspensions else {
             return false;
@@ -237,8 +242,10 @@ impl SstHealth {
         families.with_upgraded(|families| families.remove(family));
     }
 
-    /// Scrubs the corrupt families of segments again, because a drop may have deleted the corrupt
-    /// SST file. Returns whether all of them are intact now.
+    /// Scrubs the corrupt families of segments again, and ends the suspension of each intact one.
+    /// Returns whether all of them are intact now.
+    ///
+    /// The reclaimer calls this after deleting SST files, which may have included the corrupt file.
     pub(crate) fn recheck_segments(&self) -> bool {
         let mut are_intact = true;
         for SstCorruption { family, .. } in self.corruption() {
@@ -254,8 +261,11 @@ impl SstHealth {
         are_intact
     }
 
-    /// Scrubs all families, and starts the compactions of the intact ones. A store with earlier
-    /// corruption opens its database with compactions off, and then calls this.
+    /// Scrubs all families, and starts the compactions of the intact ones. If all are intact,
+    /// removes the file that tells the next open of corruption.
+    ///
+    /// A store with earlier corruption opens its database with compactions off, and then calls
+    /// this.
     pub(super) fn resume_intact(&self) -> Result<()> {
         for family in self.families.names() {
             match self.scrub_family(family) {
@@ -294,12 +304,15 @@ impl SstHealth {
         }
     }
 
-    /// Switches the compactions of these families on or off, according to the current state.
+    /// Switches compactions off in each of these families that is suspended, and on in the others,
+    /// with the exceptions that `set_compactions` makes.
     fn update_compactions<'a>(&self, families: impl Iterator<Item = &'a String>) {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
 
+        // Unlike a read lock, the upgradable lock excludes a thread that is beginning or ending a
+        // suspension. That thread sets the same option of RocksDB.
         let suspended = suspensions.families.upgradable_read();
         for family in families {
             let desired = if suspended.contains_key(family) {
@@ -317,7 +330,7 @@ impl SstHealth {
     /// space, and can stay on in a family of segments if they are trivial moves, which change the
     /// level of a file without copying it.
     pub(super) fn set_compactions(&self, family: &str, desired: AutoCompactions) {
-        let is_enabled = desired == AutoCompactions::On;
+        let wants_on = desired == AutoCompactions::On;
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
@@ -327,13 +340,13 @@ impl SstHealth {
         // corruption or scarce space. A corrupt family of group 0 is an exception: a later SST file
         // can overlap the corrupt one there, and RocksDB would then merge the two.
         let allows_trivial_moves =
-            family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family));
+            family == SEGMENT_COLUMN_FAMILY || (wants_on && has_segments(family));
         let has_only_trivial_moves = allows_trivial_moves && !self.families.do_ssts_overlap(family);
         let may_compact =
-            has_only_trivial_moves || (is_enabled && !self.defers_compactions_of(family));
+            has_only_trivial_moves || (wants_on && !self.defers_compactions_of(family));
 
-        let is_disabled = (!may_compact).to_string();
-        let option = [("disable_auto_compactions", is_disabled.as_str())];
+        let option_value = (!may_compact).to_string();
+        let option = [("disable_auto_compactions", option_value.as_str())];
         // The option takes effect even if RocksDB cannot write its OPTIONS file.
         if let Err(e) = self.families.rocks.set_options_cf(&handle, &option) {
             log::warn!("cannot store the options of column family {family:?}: {e}");

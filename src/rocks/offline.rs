@@ -24,7 +24,8 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
     Lock::exclusive(&dir.join(LOCK_FILE))
 }
 
-/// Opens a store whose lock the caller has taken, with all checks of its database.
+/// Opens a store for writing, but without compactions. The caller has taken its lock.
+/// The files must pass the checks of a normal open, but the entries are not verified.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
     let store = PlannedOpen::locked(dir, wal_dir::find(dir)?, lock)?;
     store.apply(&StoreOptions::default(), OpenMode::Tool)

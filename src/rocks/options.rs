@@ -71,7 +71,8 @@ pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
     with_common_settings(rocksdb::Options::default(), options)
 }
 
-/// Sets how RocksDB opens SST files, in a store and in another program's database.
+/// Limits the file descriptors, threads and reads with which RocksDB opens SST files. Stores use
+/// these settings, and so do the tools that read another program's database.
 pub(super) fn set_file_opening(rocks: &mut rocksdb::Options, options: &StoreOptions) {
     rocks.set_max_open_files(next_open_files(options));
     // Use two shards for the cache of open files instead of 64. Each shard rounds its part of the
@@ -114,7 +115,8 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     // Compression would not pay: most entries are deleted before they reach a lower level.
     rocks.set_compression_type(DBCompressionType::None);
 
-    // docs/internals/integrity.md compares the recovery modes.
+    // Recycling requires the mode `PointInTime`, which silently drops all records after corruption.
+    // The checks of the open detect that loss (docs/internals/integrity.md).
     if options.recycle_wal {
         rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         rocks.set_recycle_log_file_num(RECYCLED_WALS_MAX);
@@ -157,6 +159,7 @@ fn sst_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
         RAFT_COLUMN_FAMILY => {
             sst.set_block_size(BLOCK_LEN);
             sst.set_bloom_filter(FILTER_BITS, has_filter_per_block);
+            // The filter holds only the key prefixes that `record_options` defines.
             sst.set_whole_key_filtering(false);
         }
         STATE_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
@@ -204,8 +207,8 @@ fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     // keep free grows with its largest SST file.
     rocks.set_target_file_size_base(options.memtable_capacity().max(1 << 20) as u64);
 
-    // Make the memtable so large that RocksDB does not flush it before the seal. That would split a
-    // segment into SST files that overlap.
+    // Make the memtable so large that RocksDB does not flush it before the store does. An early
+    // flush would split a segment into SST files that overlap.
     rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(5) / 2);
     rocks
 }
@@ -236,7 +239,8 @@ pub(crate) enum AutoCompactions {
     Off,
 }
 
-/// Opens the database at `path` for writing.
+/// Opens the database at `path` for writing. Also returns its share of the process's threads and
+/// file descriptors, which the caller must keep until the database is closed.
 pub(super) fn open<'a>(
     path: &Path,
     rocks_options: &rocksdb::Options,
@@ -295,7 +299,8 @@ pub(super) fn open_read_only(
         .map_err(database_error(RocksOp::Open, path))
 }
 
-/// Converts an error of the database at `path`; corruption becomes [`Reason::Corruption`].
+/// Returns a function for `map_err` that converts an error of the database at `path`. Corruption
+/// becomes [`Reason::Corruption`].
 pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::Error) -> Error {
     move |source| {
         if source.kind() != rocksdb::ErrorKind::Corruption {
@@ -338,6 +343,8 @@ fn options_of_family(name: &str, options: &StoreOptions, cache: &BlockCache) -> 
         _ => application_options(options),
     };
     rocks.set_block_based_table_factory(&sst_options(name, cache));
+    // The two `compatibility` calls return `None` if the linked RocksDB does not accept their
+    // settings as text. The family then opens without these settings.
     rocks = compatibility::without_readahead(&mut rocks).unwrap_or(rocks);
     if !has_segments(name) {
         return rocks;

@@ -16,7 +16,8 @@ use crate::rocks::records::application::ApplicationChange;
 pub(crate) struct FamilyOwners(RwLock<BTreeMap<String, u64>>);
 
 impl FamilyOwners {
-    /// Gives all these families to `group`, or none if one of them has an owner.
+    /// Makes `group` the owner of these families. Fails without a change if any of them already has
+    /// an owner.
     pub(crate) fn claim(&self, group: u64, names: &[String]) -> Result<()> {
         let mut owners = self.0.write();
         for name in names {

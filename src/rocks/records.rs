@@ -118,7 +118,9 @@ impl Records {
         }
     }
 
-    /// Adds encoded entries from index `first` on to `changes`.
+    /// Adds puts of encoded entries to `changes`, at consecutive indexes from `first` on. The last
+    /// index of the log does not change. Fails if a record is too long, or an index would be
+    /// `u64::MAX`.
     pub(crate) fn put_entries<'a>(
         &self,
         changes: &mut BatchEncoder,
@@ -140,6 +142,8 @@ impl Records {
             changes.put_bytes(&key, record);
         }
 
+        // Tell the writer where these puts and their keys are in the batch, so that it can set
+        // their segment and update the segment map.
         let op = EntryOp::Put {
             key_end: key.key_end(),
         };
@@ -158,6 +162,7 @@ impl Records {
     ) -> Result<()> {
         let key = |index| keys::entry_buf(group, index);
         if self.segments.is_some() {
+            // This adds no record to the batch, only a note for the writer.
             changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
         } else if indexes.end - indexes.start > one_by_one_max {
             self.delete_records(changes, &key(indexes.start), &key(indexes.end))?;
@@ -210,6 +215,7 @@ impl Records {
         let group_keys = keys::group_range(group);
         self.delete_records(changes, &group_keys.start, &group_keys.end)?;
 
+        // The store's own database keeps the entries and states outside the raft family.
         if self.segments.is_some() {
             let one_by_one_max = 0;
             self.delete_entries(changes, group, 0..u64::MAX, one_by_one_max)?;

@@ -79,7 +79,8 @@ impl Drop for Resources {
     }
 }
 
-/// Returns `max_open_files` for a database that is open only for a check or a tool.
+/// Returns the `max_open_files` that the next store to open would get, without claiming that share.
+/// A database that is open only for a check or a tool uses this limit.
 pub(super) fn next_open_files(options: &StoreOptions) -> i32 {
     open_files(options, STORES.load(Ordering::Relaxed) + 1)
 }
@@ -119,6 +120,7 @@ fn grow_pools(flushes: usize, compactions: usize) {
     }
 }
 
+/// Sets how many flushes and how many compactions a database may run at once.
 #[allow(
     deprecated,
     reason = "`max_background_jobs` cannot size the pools separately"

@@ -68,7 +68,8 @@ pub(super) fn family_of(group: u64) -> &'static str {
     }
 }
 
-/// Returns the span of an SST file's keys, or `None` if the file does not contain entries.
+/// Returns the segments that an SST file covers, or the indexes if it is a file of group 0. Returns
+/// `None` if the file does not contain entries.
 pub(in crate::rocks) fn span_of(sst: &LiveFile) -> Option<Span> {
     let bounds = |number_in_key: fn(&[u8]) -> Option<u64>| {
         let low = number_in_key(sst.start_key.as_ref()?)?;
@@ -120,8 +121,12 @@ impl Segments {
         tag.with_key(&keys::entry_in_segment(self.latest(), group, 0))
     }
 
-    /// Adds the batches to `out` with their entries in the newest segment, and changes the map and
-    /// its records. `switches` is the number of memtables that were sealed since the open.
+    /// Adds the batches to `out`, with the number of the newest segment in the keys of their
+    /// entries. Applies their changes of entries to the map, and adds the changed records of the
+    /// map to `out` too. Also updates `latest`.
+    ///
+    /// `switches` is the number of memtables that were sealed since the open. The caller has the
+    /// `Writer`, and must write `out` next (invariant 1).
     pub(super) fn translate<'a>(
         &self,
         batches: impl Iterator<Item = &'a EncodedBatch>,
@@ -144,6 +149,9 @@ impl Segments {
                     ..
                 } = *change;
                 let first = indexes.start;
+
+                // An append also stores the last index of the log. Its last extent can thus be
+                // *open*: it ends at that index, and can grow without a new record.
                 let is_open = matches!(op, EntryOp::Append { .. });
 
                 // Collect the written entries in an extent. Begin another extent whenever the next
@@ -157,9 +165,13 @@ impl Segments {
                 };
                 // The drift measures how uneven the sizes of the extent's entries are.
                 let mut drift = 0;
-                out.add_through(&mut rest, change, segment, |len| {
-                    let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;
-                    if extent.bytes > 0 && !extent.can_take(1, bytes, &mut drift) {
+
+                // Add the batch up to the end of this change. The closure runs once for each entry
+                // that the change puts.
+                out.add_through(&mut rest, change, segment, |record_len| {
+                    let entry_count = 1;
+                    let bytes = record_len as u64 + ENTRY_OVERHEAD_BYTES;
+                    if extent.bytes > 0 && !extent.can_take(entry_count, bytes, &mut drift) {
                         map.insert(group, extent, &mut edits);
                         extent.first = extent.end;
                         extent.bytes = 0;
@@ -186,7 +198,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Drains `edits`, and adds the changed records of the map to `out`.
+    /// Drains the `edits` that `change` has caused, and adds the changed records of the map to
+    /// `out`. Also notes in `out` whether entries have died, and counts the range tombstones there.
     ///
     /// Entries that are deleted from the newest segment also get tombstones, so that the flush
     /// leaves them out. A log that is compacted early thus never reaches an SST file.

@@ -189,8 +189,9 @@ impl Space {
         }
     }
 
-    /// Makes writes of snapshot files obey the admission rule, and creates the reserve files. This
-    /// is not called if a tool has opened the database.
+    /// Makes writes of snapshot files obey the admission rule, takes the first measurement, and
+    /// creates the reserve files. A reserve file that does not fit only causes a warning. This is
+    /// not called if a tool has opened the database.
     pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.budget.clone());
         self.budget
@@ -210,8 +211,9 @@ impl Space {
         Ok(())
     }
 
-    /// Admits a write of this size to the database. The caller must call [`release`](Self::release)
-    /// afterwards.
+    /// Admits a write of this size to the database, and waits a few seconds for the reclaimer if it
+    /// does not fit. After a success, the caller must call [`release`](Self::release) once RocksDB
+    /// has the write.
     ///
     /// # Errors
     /// As [`Disk::reserve`] and [`Wal::check_poison`].
@@ -238,9 +240,10 @@ impl Space {
         }
     }
 
-    /// Accepts the changes of a state machine. They may use up the margin, because the entries or
-    /// the snapshot that they result from are already stored. Changes below [`WINDOW_BYTES`] are
-    /// never refused.
+    /// Admits a write of `bytes` that a state machine has produced. It may use up the margin,
+    /// because the entries or the snapshot that it results from are already stored. A write below
+    /// [`WINDOW_BYTES`] or to a borrowed database is never refused. After a success, the caller
+    /// must call `release`.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
         // Count the changes as a snapshot, whose margin keeps no space for a further snapshot or
@@ -322,9 +325,11 @@ impl Space {
     }
 
     /// Returns whether a state machine that has grown by `new_bytes` may soon be too large for a
-    /// snapshot: it would not fit after the same growth again. The admission rule does not prevent
-    /// this, because its margin covers only the present size of the largest snapshot or of the
-    /// application's families.
+    /// snapshot: the snapshot would not fit on the disk after the same growth again. In that case,
+    /// also wakes the reclaimer.
+    ///
+    /// The admission rule does not prevent such growth, because its margin covers only the present
+    /// size of the largest snapshot or of the application's families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
         let snapshot_bytes = match self.budget.snapshots.get() {
             Some((_, files)) => files.usage().largest_current_bytes,
@@ -359,8 +364,10 @@ impl Space {
         }
     }
 
-    /// Measures the disks, and applies the admission rule to a write of `bytes`. If there is enough
-    /// space, also opens a new window, so that the next writes need no measurement.
+    /// Measures the disks, and applies the admission rule to a write of `bytes`. A refusal is
+    /// returned as an error, and remembered in `last_refusal`. With `Request::Admit`, an accepted
+    /// write counts as queued. If there is enough space, also opens a new window, so that the next
+    /// writes need no measurement.
     #[cold]
     fn decide(&self, write: BulkWrite, bytes: u64, request: Request) -> Result<()> {
         let bytes_to_queue = match request {
@@ -434,6 +441,8 @@ impl Space {
     /// closes the window. No other thread can measure until the returned guard is dropped.
     fn measure(&self) -> MutexGuard<'_, PermanentReservations> {
         let mut permanent = self.permanent.lock();
+
+        // The window counts as queued, so its unused part has to be subtracted there too.
         let unused_window = self.window.swap(0, Ordering::SeqCst);
         self.release(unused_window);
 
@@ -444,6 +453,8 @@ impl Space {
         permanent.cover(queued_bytes);
         self.measure_application_copy(&mut self.for_application.lock());
 
+        // The unflushed data may become the largest SST file before the files are listed again, so
+        // count it as such a file already.
         permanent.unflushed_bytes = memtable_bytes + queued_bytes;
         let further_bytes = 0;
         permanent.largest_sst_file = self.segment_bytes_after(&permanent, further_bytes);
@@ -489,7 +500,8 @@ impl Space {
         )
     }
 
-    /// Lists the SST files of the entries, and notes the size of the largest.
+    /// Lists the SST files of the entries. Also stores the size of the largest in
+    /// `largest_sst_file`, from which the next measurement derives the margins.
     fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
         let mut files = self.families.live_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
@@ -499,13 +511,15 @@ impl Space {
         Ok(files)
     }
 
-    /// Returns whether the store should reclaim space early and avoid other work: the admission
-    /// rule would refuse the proposals of one more segment, or has refused the reserve file.
+    /// Measures the disk, and returns whether the store should reclaim space early and avoid other
+    /// work. That is so if the reserve file is missing, or if the admission rule would refuse
+    /// proposals of the size of one more segment.
     pub(crate) fn is_scarce(&self) -> bool {
         let _permanent = self.measure();
         let budget = &self.budget;
 
-        // Entries take their size twice: in the WAL and in an SST file.
+        // Entries take their size twice: in the WAL and in an SST file. `Purpose::Optional` has the
+        // same margin as a proposal.
         let bytes = 2 * budget.segment_bytes.load(Ordering::Relaxed);
         self.lacks_reserve_file()
             || budget
@@ -592,8 +606,8 @@ impl Space {
     /// Returns whether the reserve file next to the SST files does not have its configured size,
     /// usually for lack of space.
     fn lacks_reserve_file(&self) -> bool {
-        // Ignore the reserve file if a tool has opened the database, because a tool does not know
-        // the configured size.
+        // Only `start` sets `budget.snapshots`, and a tool does not call it. Ignore the reserve
+        // file in that case, because a tool does not know the configured size.
         let is_started = self.budget.snapshots.get().is_some();
         is_started
             && self

@@ -181,8 +181,9 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of
-    /// the states and to the map of the `segments`.
+    /// Writes all `batches` in order and atomically, but does not sync them. Applies them to the
+    /// copy of the states and to the map of the `segments`, which a borrowed database lacks. May
+    /// first sync the earlier writes and switch the WAL.
     ///
     /// # Errors
     /// [`Reason::Rocks`]: whether the changes reached the disk is unknown; the handle is
@@ -197,6 +198,7 @@ impl Writer<'_> {
         wal.check_poison()?;
         let _timed = wal.write_timer.start();
         if let Some(segments) = segments {
+            // `switch_wal` needs this number for its log message.
             wal.first_segment.get_or_init(|| segments.first);
         }
 
@@ -210,6 +212,7 @@ impl Writer<'_> {
                 .map_err(|e| wal.fail(e))?,
             None => {
                 for batch in batches.clone() {
+                    // Without segments no key changes, so add the whole batch as it is.
                     let all_records = joined.begin(batch);
                     joined.finish(all_records);
                 }
@@ -237,6 +240,7 @@ impl Writer<'_> {
 
         wal.count_write(&batch, len, range_deletions);
 
+        // The crate `rust-rocksdb` takes the batch by reference, and `rocksdb` by value.
         #[cfg(rust_rocksdb)]
         let batch = &batch;
         let mut result = wal.families.rocks.write_opt(batch, &wal.write_options);
@@ -301,7 +305,7 @@ impl Wal {
         wal
     }
 
-    /// Returns the directory of the WALs of the store's own database.
+    /// Returns the directory of the WALs, or `None` if the database is borrowed or read-only.
     pub(crate) fn wals_dir(&self) -> Option<&Path> {
         self.owned.as_ref().map(|owned| &*owned.dir)
     }
@@ -317,7 +321,8 @@ impl Wal {
         }
     }
 
-    /// Returns the last record of the sync marker.
+    /// Returns the last record of the sync marker, which tells a backup how far the writes are
+    /// durable.
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`]: the caller opened the database, so there is no sync marker.
@@ -388,6 +393,8 @@ impl Wal {
     pub(super) fn unsealed_bytes(&self) -> u64 {
         let Some(owned) = &self.owned else { return 0 };
 
+        // A partial switch seals the segment without resetting the count, so subtract the count at
+        // that switch. After a complete switch, it is 0.
         let sealed_bytes = owned.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
         let bytes = owned.switch.bytes.load(Ordering::Relaxed);
         bytes.saturating_sub(sealed_bytes)
@@ -424,6 +431,7 @@ impl Wal {
         let timed = self.sync_timer.start();
 
         if let Some(owned) = &self.owned {
+            // This may append zeros to the WAL, which make the following syncs faster.
             owned.length.lock().prepare_sync(&owned.dir);
         }
 
@@ -484,7 +492,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Waits for the running flushes, but not for later ones.
+    /// Waits until no flush is running. Also returns when another switch of the WAL has begun, so
+    /// that the flushes of later switches do not prolong the wait.
     pub(super) fn wait_for_flush(&self) {
         let switches = self.switches();
         self.wait_while(|| self.families.sst_stats().is_flushing && self.switches() == switches);
@@ -606,8 +615,9 @@ impl Wal {
             .any(|family| self.would_flush_wait(family))
     }
 
-    /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
-    /// RocksDB 11.8 retries compactions that lack space.
+    /// Returns whether a flush of `family` would wait for compactions, because it would take level
+    /// 0 to its limit of SST files. On a full disk that wait has no end: RocksDB 11.8 retries
+    /// compactions that lack space.
     fn would_flush_wait(&self, family: &str) -> bool {
         let count = |property: &PropName| self.families.property(family, property).unwrap_or(0);
 
@@ -617,8 +627,8 @@ impl Wal {
         let level_zero_ssts = count(&properties::num_files_at_level(0));
         let ssts_after_flush = memtables + level_zero_ssts + 1;
 
-        let is_raft = self.owned.is_some() && self.families.is_store_family(family);
-        let ssts_max = if is_raft {
+        let has_raft_limit = self.owned.is_some() && self.families.is_store_family(family);
+        let ssts_max = if has_raft_limit {
             LEVEL_ZERO_RAFT_SSTS_MAX
         } else {
             LEVEL_ZERO_SSTS_MAX
@@ -631,7 +641,8 @@ impl Wal {
     }
 
     /// Announces that RocksDB may flush `family` at any moment from now on (invariant 6). Does not
-    /// wait for that flush.
+    /// wait for that flush. The caller must hold the guard from `Compactions::start`, without which
+    /// writes ignore the announcement.
     ///
     /// Later writes see the announcement, and sync the writes before them. A write that is already
     /// under way may have missed it, so this function syncs on its behalf.
@@ -649,13 +660,15 @@ impl Wal {
         self.sync_if_needed()
     }
 
-    /// Runs a call of RocksDB that may flush at any moment (invariant 6). No rewrite of SST files
-    /// may run meanwhile, because only one flush can be awaited at a time.
+    /// Runs a call of RocksDB that may flush at any moment. The WAL is synced before and after the
+    /// call, and before each write in between (invariant 6). No rewrite of SST files may run
+    /// meanwhile, because only one flush can be awaited at a time.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         let _running = self.compactions.start();
         *self.compactions.awaited_flush.lock() = Some(AwaitedFlush {
             family: self.families.raft_family.clone(),
-            // Writes keep syncing until the call ends, however often it flushes.
+            // Without a count, the family does not matter: writes keep syncing until the call ends,
+            // however often it flushes.
             records_before: None,
         });
         self.sync_if_needed()?;
@@ -665,7 +678,7 @@ impl Wal {
     }
 
     /// Syncs the earlier writes if a flush is awaited, because the next write may then go to a new
-    /// WAL (invariant 6).
+    /// WAL (invariant 6). Clears `awaited_flush` if that flush has happened.
     #[cold]
     fn sync_before_awaited_flush(&self) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
@@ -693,8 +706,8 @@ impl Wal {
         self.sync_if_needed()
     }
 
-    /// Returns an error if an earlier write or sync failed, also one in the thread of the sync
-    /// marker.
+    /// Returns an error if the store is poisoned. First poisons it if the background thread of the
+    /// sync marker has failed.
     pub(crate) fn check_poison(&self) -> Result<()> {
         if let Some(owned) = &self.owned
             && let Err(e) = owned.marker.check()
@@ -714,8 +727,8 @@ impl Wal {
         if self.poison.cause.set(cause.clone()).is_ok() {
             metrics::poisoned();
             if self.families.is_borrowed() {
-                // The database outlives this store. Keep a new store from trusting its unsynced
-                // writes.
+                // The database outlives this store. Refuse to open another store in it until it is
+                // closed, because that store would trust the unsynced writes.
                 claim::bar(&self.families.rocks, cause);
             }
         }
@@ -765,7 +778,7 @@ impl Wal {
                 .is_some_and(|dir| lacks_space(dir, FULL_DISK_MARGIN_BYTES))
     }
 
-    /// Poisons the handle after a panic in a write or sync.
+    /// Poisons the store after a panic in a write or sync, and returns the error for the caller.
     pub(crate) fn panicked(&self) -> Error {
         self.poison_with("a write or sync panicked, perhaps in the logger".into());
         self.poison.error()
@@ -801,7 +814,7 @@ impl Wal {
 
     /// Returns a name for the error message if the WAL is lost: either all its live files are
     /// missing, as after a cleanup of `*.log`, or a copy has replaced the newest file since the
-    /// last call.
+    /// last call. Remembers the newest file for the next call. A check that fails returns `None`.
     fn detect_lost_wal(&self) -> Option<String> {
         let dir = self.wals_dir()?;
         let first_live_number = min_wal_number(&self.families.rocks).ok()?;

@@ -68,6 +68,9 @@ pub(crate) struct Recovered {
 
 impl Recovered {
     /// Builds the parts of the store in `dir`, whose WALs are in `wal_dir`.
+    ///
+    /// In a normal open, this also starts the compactions that are safe under `conditions`. If the
+    /// store had a corrupt SST file, it first reads all families to find the intact ones.
     pub(crate) fn assemble(
         self,
         dir: &Path,
@@ -75,7 +78,7 @@ impl Recovered {
         options: &StoreOptions,
         conditions: OpenConditions,
     ) -> Result<(Wal, Records)> {
-        let is_store = conditions.mode == OpenMode::Store;
+        let is_normal_open = conditions.mode == OpenMode::Store;
 
         // The families are flushed in the order of `names`, with the raft family last.
         let mut names = self.families;
@@ -89,7 +92,7 @@ impl Recovered {
 
         let health = SstHealth::new(
             &families,
-            is_store.then(|| Suspensions::new(Some(dir))),
+            is_normal_open.then(|| Suspensions::new(Some(dir))),
             conditions.is_scarce,
             options.on_corruption.clone(),
         );
@@ -100,17 +103,17 @@ impl Recovered {
             // Even with scarce space, new segments have to leave level 0, or they could not be
             // dropped. `set_compactions` switches the compactions on only if no files overlap, so
             // that RocksDB can move the files without copying them.
-            if is_store && conditions.is_scarce && !conditions.was_corrupt {
+            if is_normal_open && conditions.is_scarce && !conditions.was_corrupt {
                 health.set_compactions(family, AutoCompactions::On);
             }
         }
-        if is_store && conditions.was_corrupt {
+        if is_normal_open && conditions.was_corrupt {
             health.resume_intact()?;
         }
 
-        // Lengthening a WAL in advance makes syncs faster, but takes disk space. The default does
-        // not lengthen.
-        let length = if is_store && !conditions.is_scarce {
+        // Lengthening a WAL in advance makes syncs faster, but takes disk space.
+        // `WalLength::default()` never lengthens a WAL.
+        let length = if is_normal_open && !conditions.is_scarce {
             WalLength::new(options, wal_dir)
         } else {
             WalLength::default()
@@ -146,7 +149,11 @@ impl Db {
         Ok(Db::new(wal, records, Vec::new(), Locks::default()))
     }
 
-    /// Uses a column family of a database that the caller opened.
+    /// Opens the store in a column family of a database that the caller has opened. Creates the
+    /// store if the family is empty and `if_missing` allows it.
+    ///
+    /// Refuses a missing family, a family that another store uses, a store's own database, and
+    /// options that are not known to be safe.
     pub(crate) fn with_db(
         rocks: Arc<Database>,
         column_family: &str,
@@ -162,6 +169,7 @@ impl Db {
                 ),
             }));
         }
+        // Only a store's own database has the family of the segments.
         if rocks.cf_handle(SEGMENT_COLUMN_FAMILY).is_some() {
             return Err(not_borrowable());
         }
@@ -193,7 +201,8 @@ impl Db {
     }
 
     /// Checks that a borrowed column family contains a store, or creates a store if the family is
-    /// empty and `if_missing` allows it.
+    /// empty and `if_missing` allows it. Unless the database is read-only, also checks that it can
+    /// delete ranges, and syncs its WAL.
     fn adopt_family(&self, column_family: &str, if_missing: IfMissing) -> Result<()> {
         let stored_format = self.records.record(keys::FORMAT)?;
         match &stored_format {
@@ -242,6 +251,7 @@ impl Db {
     }
 }
 
+/// Returns the error for an attempt to borrow a store's own database.
 fn not_borrowable() -> Error {
     let reason = "this is the database of a store that owns its directory; close it, and pass that \
                   directory to RaftStore::open";

@@ -18,6 +18,7 @@ impl Db {
     /// marker. The caller has read `synced` before this call, so the marker cannot claim writes
     /// that the copy lacks.
     pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::MarkerRecord) -> Result<()> {
+        // This lock keeps the store from dropping or rewriting SST files during the copy.
         let _no_rewrite = self.space.compactions.checkpoint.lock();
         self.wal.check_poison()?;
 
@@ -77,7 +78,9 @@ impl Db {
         sync_dir(to)
     }
 
-    /// Runs a call in which RocksDB flushes the memtables by itself, unless disk space is scarce.
+    /// Runs `call`, during which RocksDB may flush the memtables at any moment. Each write
+    /// meanwhile first syncs the earlier ones, because RocksDB starts a new WAL without syncing the
+    /// old one. No rewrite of SST files may run at the same time.
     ///
     /// # Errors
     /// [`Reason::Io`]: space is scarce, so a flush could poison the store or wait forever.

@@ -19,8 +19,8 @@ impl Db {
     /// # Errors
     /// As [`Db::write`].
     pub(crate) fn replace_corrupt_states(&self) -> Result<()> {
-        let is_corrupt =
-            self.wal.owned.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        let owns_database = self.wal.owned.is_some();
+        let is_corrupt = owns_database && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
         if is_corrupt && self.replaced_states.old_ssts.get().is_none() {
             let old = fifo::OldSsts::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;
@@ -29,7 +29,8 @@ impl Db {
         Ok(())
     }
 
-    /// Durably replaces the contents of the family of the states with the copy in memory.
+    /// Durably replaces the contents of the family of the states with the copy in memory. Does
+    /// nothing in a borrowed database, which has no such family.
     pub(crate) fn write_states_again(&self) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
@@ -43,15 +44,24 @@ impl Db {
         self.wal.sync()
     }
 
-    /// Writes the memtables of the store's own database to SST files, unless that could wait for
-    /// space or for compactions. The caller has synced all writes and stopped the reclaimer,
-    /// because no write may follow.
+    /// Prepares the store's own database for its close. Does nothing in any other database.
+    ///
+    /// Writes the states again if one of their SST files is corrupt, and flushes all memtables.
+    /// After a complete flush, enables two cleanups that run once RocksDB has closed: the deletion
+    /// of the old WALs, and the deletion of the replaced SST files of the states.
+    ///
+    /// Skips the flush and the cleanups if the flush could wait for disk space or for compactions,
+    /// or if the close has cancelled a rewrite of SST files.
+    ///
+    /// The caller must have synced all writes and stopped the reclaimer, because no write may
+    /// follow.
     ///
     /// # Errors
     /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io):
     /// the WALs keep their records.
     pub(crate) fn flush_for_close(&self) -> Result<()> {
-        let Some(dir) = self.wal.wals_dir() else {
+        // The store manages no WAL directory for a borrowed or read-only database.
+        let Some(wal_dir) = self.wal.wals_dir() else {
             return Ok(());
         };
         self.replace_corrupt_states()?;
@@ -81,10 +91,10 @@ impl Db {
         // Old WALs and replaced SST files may be cleaned up after the close only if all records are
         // in SST files, and RocksDB needs no WAL but the newest.
         let first_live_wal = min_wal_number(&self.families.rocks)?;
-        let newest_wal = wal_files::list(dir)?.pop().map(|(number, _)| number);
+        let newest_wal = wal_files::list(wal_dir)?.pop().map(|(number, _)| number);
         if self.families.names().iter().all(is_flushed) && newest_wal == Some(first_live_wal) {
-            self.stale_wals.arm(dir, first_live_wal);
-            self.replaced_states.arm(self.families.path(), dir);
+            self.stale_wals.arm(wal_dir, first_live_wal);
+            self.replaced_states.arm(self.families.path(), wal_dir);
         }
         Ok(())
     }

@@ -13,8 +13,11 @@ use crate::format::keys;
 use crate::rocks::segments::family_of;
 
 impl Db {
-    /// Returns whether both ends of each extent lie within an SST file. Only valid before the first
-    /// write, while the memtables are empty.
+    /// Returns whether the first and the last entry of each extent lie within the key range of an
+    /// SST file. An extent is a run of consecutive entries of one group in the segment map.
+    ///
+    /// The result is valid only before the first write, while the memtables are empty. It is false
+    /// for a borrowed database, which has no segment map.
     pub(in crate::rocks) fn do_files_cover_entries(&self) -> Result<bool> {
         let Some(segments) = &self.records.segments else {
             return Ok(false);
@@ -43,7 +46,8 @@ impl Db {
         }))
     }
 
-    /// Returns whether the segment map has all these entries.
+    /// Returns whether the segment map has all these entries. Returns false for a borrowed
+    /// database, which has no segment map.
     pub(crate) fn has_extents(&self, group: u64, indexes: Range<u64>) -> bool {
         let Some(segments) = &self.records.segments else {
             return false;

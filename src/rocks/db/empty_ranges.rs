@@ -32,12 +32,13 @@ const RANGE_OVERHEAD_BYTES: usize = 112;
 pub(crate) struct EmptyRangeCache(BTreeMap<String, Mutex<EmptyRanges>>);
 
 impl EmptyRangeCache {
+    /// Creates an empty cache for `families`, of which the caller must be the only writer.
     pub(crate) fn new(families: &[String]) -> Self {
         let without_ranges = |family: &String| (family.clone(), Mutex::default());
         EmptyRangeCache(families.iter().map(without_ranges).collect())
     }
 
-    /// Returns the ranges of a family, or `None` if it can have other writers.
+    /// Returns the ranges of a family, or `None` if the cache was not created for that family.
     pub(crate) fn of_family(&self, family: &str) -> Option<&Mutex<EmptyRanges>> {
         self.0.get(family)
     }
@@ -64,7 +65,8 @@ pub(crate) struct EmptyRanges {
 
 struct EmptyRange {
     keys: KeyRange,
-    last_use: u64,
+    /// The value of `EmptyRanges::insertions` when the range was inserted or last extended.
+    inserted_at: u64,
 }
 
 impl EmptyRange {
@@ -97,8 +99,8 @@ impl EmptyRanges {
         self.add(keys, self.insertions);
     }
 
-    /// Records that `key` has a row. Keeps both parts of its range, because the tombstones can be
-    /// on either side.
+    /// Records that `key` has a row, by removing it from the range that contains it. The keys
+    /// before and after it stay cached, because the tombstones can be on either side.
     pub(crate) fn split_at(&mut self, key: &[u8]) {
         if let Some(keys) = self.last_up_to(Included(key))
             && keys.contains(key)
@@ -112,8 +114,8 @@ impl EmptyRanges {
                 start: successor(key),
                 end: range.keys.end,
             };
-            self.add(before, range.last_use);
-            self.add(after, range.last_use);
+            self.add(before, range.inserted_at);
+            self.add(after, range.inserted_at);
         }
     }
 
@@ -150,13 +152,14 @@ impl EmptyRanges {
         Some(range)
     }
 
-    /// Adds a range that touches no other.
-    fn add(&mut self, keys: KeyRange, last_use: u64) {
+    /// Adds `keys`, which must touch no cached range, unless it is empty. Evicts the oldest ranges
+    /// while the cache exceeds `BYTES_MAX`.
+    fn add(&mut self, keys: KeyRange, inserted_at: u64) {
         if keys.is_empty() {
             return;
         }
 
-        let range = EmptyRange { keys, last_use };
+        let range = EmptyRange { keys, inserted_at };
         self.bytes += range.bytes();
         self.by_start.insert(range.keys.start.clone(), range);
 
@@ -168,11 +171,11 @@ impl EmptyRanges {
     /// Forgets the half of the ranges that were inserted or extended longest ago. This only costs
     /// time: a scan passes their tombstones once more.
     fn evict_older_half(&mut self) {
-        let mut uses = Vec::from_iter(self.by_start.values().map(|range| range.last_use));
-        uses.sort_unstable();
-        let median = uses.get(uses.len() / 2).copied().unwrap_or(0);
+        let mut times = Vec::from_iter(self.by_start.values().map(|range| range.inserted_at));
+        times.sort_unstable();
+        let median = times.get(times.len() / 2).copied().unwrap_or(0);
 
-        self.by_start.retain(|_, range| range.last_use > median);
+        self.by_start.retain(|_, range| range.inserted_at > median);
         self.bytes = self.by_start.values().map(EmptyRange::bytes).sum();
     }
 }

@@ -11,13 +11,16 @@ use crate::rocks::segments::span_of;
 const GROUPS_MAX: usize = 8;
 
 impl Db {
-    /// Names the groups and indexes in the SST files that RocksDB cannot read.
+    /// Returns a text that names the groups and indexes of the live entries in unreadable SST
+    /// files. The part for each file begins with `; `, so that the caller can append the text to an
+    /// error.
     pub(in crate::rocks) fn describe_lost_ssts(&self) -> Result<String> {
         let mut text = String::new();
         for sst in self.families.live_ssts()? {
             let Some(segments) = &self.records.segments else {
                 continue;
             };
+            // Skip the files that contain no entries.
             let Some(span) = span_of(&sst) else {
                 continue;
             };

@@ -111,7 +111,8 @@ impl<'a> DatabaseReader<'a> {
         Scan::new(source, keys, direction)
     }
 
-    /// Returns the cached ranges of a family, if the user of this reader is its only writer.
+    /// Returns the cache of the key ranges in which a family has no rows. Returns `None` unless
+    /// this reader belongs to the node that is the family's only writer.
     pub(crate) fn empty_ranges(&self, family: &str) -> Option<&'a Mutex<EmptyRanges>> {
         self.cache?.of_family(family)
     }

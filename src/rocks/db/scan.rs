@@ -124,7 +124,9 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
     }
 
-    /// Finds the next row with the help of the cache, and adds the keys before that row to it.
+    /// Returns the next row, which it finds without reading the cached `ranges`, and moves the scan
+    /// past that row. Adds the keys that it has passed to `ranges`; if there is no next row, these
+    /// are all remaining keys.
     fn search(&mut self, ranges: &mut EmptyRanges) -> Result<Option<Row>> {
         let row = self.first_row_outside(ranges)?;
 
@@ -220,6 +222,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         Ok(db.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
 
+    /// Moves the iterator to its first row in the direction of the scan.
     fn seek(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {
         match self.direction {
             Direction::Forward => iterator.seek_to_first(),
@@ -253,6 +256,7 @@ impl Iterator for Scan<'_, '_> {
 }
 
 impl Drop for Scan<'_, '_> {
+    /// Reports the passed tombstones, so that the store can compact a family whose scans they slow.
     fn drop(&mut self) {
         let costs = &self.source.db.space.tombstone_costs;
         costs.add_scan(

@@ -70,7 +70,8 @@ impl Drop for FamilyClaim {
     }
 }
 
-/// Refuses later claims in a database until it is closed.
+/// Records that a store in this database was poisoned by `cause`. All later claims in the database
+/// fail until it is closed.
 pub(in crate::rocks) fn bar(rocks: &Arc<DB>, cause: PoisonCause) {
     let mut databases = BARRED_DATABASES.lock();
     // Forget the databases that have been closed meanwhile.

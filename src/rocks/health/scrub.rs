@@ -47,7 +47,8 @@ struct ScrubStep {
 }
 
 impl SstHealth {
-    /// Reads all SST files of one column family.
+    /// Reads all SST files of one column family, and fails at the first error. Corruption suspends
+    /// the family's compactions. A family that does not exist passes.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
         let Some(mut iterator) = self.scrub_iterator(name) else {
             return Ok(());
@@ -73,8 +74,8 @@ impl SstHealth {
         Ok(())
     }
 
-    /// Reads about `bytes_max` bytes, and returns the next position, or `None` at the end of a
-    /// pass.
+    /// Runs one step, which starts at `from` and reads about `bytes_max` bytes. Returns the
+    /// position of the next step, or `None` at the end of a pass.
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,
@@ -140,7 +141,9 @@ impl SstHealth {
             self.families.is_borrowed() && !self.families.is_store_family(family);
         let is_one_range = has_states || may_have_custom_order;
 
-        // Leave out the files that earlier steps of this pass have evicted.
+        // If this step continues within the family, leave out the files that earlier steps have
+        // evicted: all files if the family is one range, and otherwise those that begin before
+        // `low`.
         if !low.is_empty() {
             ssts.retain(|sst| !is_one_range && first_key(sst) >= low);
         }

@@ -51,7 +51,9 @@ pub(crate) struct PlannedOpen {
 }
 
 impl PlannedOpen {
-    /// Classifies, locks and inspects the directory of a store.
+    /// Locks the store in `dir`, inspects its files and makes its plan. Creates a missing directory
+    /// if `if_missing` allows it. Refuses a store directory or a new WAL directory with foreign
+    /// data.
     pub(crate) fn new(dir: &Path, options: &StoreOptions, if_missing: IfMissing) -> Result<Self> {
         match if_missing {
             IfMissing::Create => contents::refuse_foreign(dir)?,
@@ -80,7 +82,8 @@ impl PlannedOpen {
         PlannedOpen::with_plan(dir, wal_dir, lock, plan_of)
     }
 
-    /// Locks the WALs too, and then calls `make_plan` with `dir` and `wal_dir`.
+    /// Locks a separate WAL directory, and makes the plan with `make_plan(dir, wal_dir)`. `lock` is
+    /// the lock of the store's directory, which the caller has taken.
     pub(in crate::rocks) fn with_plan(
         dir: &Path,
         wal_dir: PathBuf,
@@ -103,7 +106,8 @@ impl PlannedOpen {
     /// Returns `None` if the creation of the store is incomplete, or if RocksDB cannot read the
     /// database before the planned cuts.
     pub(crate) fn preview(&self) -> Option<Db> {
-        if self.plan.marker.is_none() || self.plan.manifest_cut.is_some() {
+        let is_creation_incomplete = self.plan.marker.is_none();
+        if is_creation_incomplete || self.plan.manifest_cut.is_some() {
             return None;
         }
 
@@ -211,8 +215,11 @@ impl PlannedOpen {
         Ok(())
     }
 
-    /// Carries out the plan. If that fails on a full disk, deletes the reserve file of that disk
-    /// and retries. This is the only part of an open that deals with disk space.
+    /// Carries out the plan, and returns the open database, which keeps `locks` until it closes.
+    ///
+    /// A reserve file holds disk space back for an emergency. If the open fails on a full disk, it
+    /// deletes the reserve file of that disk and retries. This is the only part of an open that
+    /// deals with disk space.
     fn open_with_reserve_files(
         &self,
         options: &StoreOptions,
@@ -322,6 +329,7 @@ impl SpaceForecast {
         wals_len: u64,
     ) -> Result<Self> {
         // The recovery converts the WALs to SST files, and RocksDB may then compact all SST files.
+        // A compaction writes at most `COMPACTION_BYTES_MAX` before it deletes its inputs.
         let ssts_len = files_len(db_dir, "sst")?.saturating_add(wals_len);
         let on_sst_disk = SpaceChange {
             taken: ssts_len.min(COMPACTION_BYTES_MAX),
@@ -358,8 +366,9 @@ fn families_to_open(plan: &Plan, options: &StoreOptions) -> Vec<String> {
     families
 }
 
-/// Changes the files of the store in `dir` as planned, lets RocksDB recover, and opens the sync
-/// marker.
+/// Changes the files of the store in `dir` as planned, lets RocksDB recover, and compares the
+/// result with the plan. Then completes the creation of a new store, and records the recovered
+/// writes in the sync marker.
 fn recover_database(
     dir: &Path,
     wal_dir: &Path,
@@ -416,7 +425,8 @@ fn recover_database(
     })
 }
 
-/// Makes the planned changes durably, before RocksDB reads the files.
+/// Makes the planned cuts and deletes the orphans, durably, before RocksDB reads the files. For a
+/// new store, writes its first sync marker and prepares the directory of the database instead.
 fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
     let db_dir = dir.join(DATABASE_DIR);
 
@@ -453,7 +463,8 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
 }
 
 /// Completes a new store: writes the format record, unless an interrupted creation has already
-/// written it, and then the sync marker with the ids of the store and its database.
+/// written it, and then the sync marker with the ids of the store and its database. Returns the
+/// marker's record, and the slot of the marker file that holds it.
 ///
 /// No other write may precede this marker, or the plan would refuse the store after a crash.
 fn complete_creation(dir: &Path, rocks: &DB) -> Result<(MarkerRecord, Slot)> {
@@ -476,11 +487,13 @@ impl Db {
     /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.
     pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
         let db_dir = dir.join(DATABASE_DIR);
-        let plan = plan_of(dir, &db_dir)?;
+        // A backup has its WALs in the directory of its database.
+        let wal_dir = &db_dir;
+        let plan = plan_of(dir, wal_dir)?;
         change_files(dir, &plan)?;
 
-        let rocks = read_only::open(&db_dir, &db_dir, &plan.families)?;
-        check_recovery(&rocks, &plan, dir, &db_dir)?;
+        let rocks = read_only::open(&db_dir, wal_dir, &plan.families)?;
+        check_recovery(&rocks, &plan, dir, wal_dir)?;
         Db::read_only(rocks)
     }
 }

@@ -199,7 +199,8 @@ pub(crate) fn check_option_dir(
     Err(Error(Reason::InvalidArgument { field, reason }))
 }
 
-/// Refuses the destination of a copy if it holds a store or foreign data, which the error names.
+/// Refuses `dir` as the destination of a copy of a store if it already holds a store or foreign
+/// data. `field` is the argument that the error names.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`].
@@ -337,7 +338,8 @@ fn find_taken_name(dir: &Path) -> Option<PathBuf> {
         .find(|path| exists(path) && !path.is_dir())
 }
 
-/// Returns the store whose database or snapshots are in `dir`.
+/// Returns the parent of `dir` if that parent is a store, and `dir` is its subdirectory for the
+/// database or the snapshots.
 fn enclosing_store(dir: &Path) -> Option<PathBuf> {
     let dir = dir.canonicalize().ok()?;
     let store = dir.parent()?;

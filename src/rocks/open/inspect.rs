@@ -113,7 +113,8 @@ pub(super) fn inspect(
     })
 }
 
-/// Reads the SST files and the WALs of the database that `manifest` describes.
+/// Inspects the database that `manifest` describes: reads its id, the ends of its SST files and the
+/// WALs that a recovery can need, and finds its orphans and abandoned edits.
 fn read_database(db_dir: &Path, wal_dir: &Path, manifest: Manifest) -> Result<InspectedDb> {
     let mut ssts = BTreeMap::new();
     let mut orphans = Vec::new();
@@ -151,7 +152,8 @@ fn read_database(db_dir: &Path, wal_dir: &Path, manifest: Manifest) -> Result<In
 }
 
 /// Finds the id of the database as RocksDB does: in the MANIFEST, or else in the file `IDENTITY`.
-/// The tools of older RocksDB versions write the id only to that file.
+/// The tools of older RocksDB versions write the id only to that file. Returns an empty id if
+/// neither has one.
 fn database_id(db_dir: &Path, manifest: &Manifest) -> Result<DatabaseId> {
     if let Some(id) = &manifest.state.database_id {
         return Ok(DatabaseId::new(id.trim_ascii()));

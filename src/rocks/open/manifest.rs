@@ -132,20 +132,21 @@ impl Manifest {
         })
     }
 
-    /// Returns the MANIFEST up to the last edit after which all column families had flushed the
-    /// same WALs, if there is such an edit.
+    /// Returns the MANIFEST as it was when all column families had last flushed the same WALs, or
+    /// `None` if they never had. `len` remains the length of the whole file, so `end..len` is the
+    /// part to cut off.
     #[cfg(feature = "tools")]
     pub(crate) fn before_partial_flush(&self) -> Option<Manifest> {
         let mut state = ManifestState::default();
-        let mut count = 0;
+        let mut kept_edits = 0;
         for (position, edit) in self.edits.iter().enumerate() {
             state.add(&edit.bytes)?;
             if state.is_complete && !state.has_partial_flush() {
-                count = position + 1;
+                kept_edits = position + 1;
             }
         }
 
-        let edits = self.edits.get(..count)?;
+        let edits = self.edits.get(..kept_edits)?;
         Some(Manifest {
             path: self.path.clone(),
             len: self.len,
@@ -170,7 +171,8 @@ impl Manifest {
         let has_wal = wals
             .iter()
             .any(|wal| numbers.contains(&wal.number) && !wal.is_blank());
-        self.end < self.len && !has_wal
+        let has_invalid_end = self.end < self.len;
+        has_invalid_end && !has_wal
     }
 }
 
@@ -186,7 +188,8 @@ pub(crate) fn has_current(path: &Path) -> Result<bool> {
     }
 }
 
-/// Returns whether the MANIFEST has a valid record that RocksDB 11.8 does not write.
+/// Returns whether the MANIFEST of the database at `path` has a valid record that RocksDB 11.8 does
+/// not write. Returns false if `CURRENT` names no existing file.
 ///
 /// # Errors
 /// [`Reason::Io`]: a file cannot be read.
@@ -290,6 +293,8 @@ impl AbandonedTail {
             // none.
             let created_ssts = &change.added_ssts - &change.deleted_ssts;
 
+            // An edit concerns one family, so `change` has no family left only if the edit drops
+            // it.
             let drops_family = change.flushed_wals_end().is_none();
             let has_output = !created_ssts.is_disjoint(ssts);
             let lacks_input = !change.deleted_ssts.is_subset(ssts);

@@ -148,6 +148,7 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
     check_ssts(files, state, db_dir)?;
 
     let wal_writes = wals::join(needed_wals(files, state), state.flushed_sequence)?;
+    // The recovery ends with the last write in the WALs, or in the SST files if the WALs have none.
     let sequence = wal_writes.last_sequence.unwrap_or(state.last_sequence);
 
     // A database without writes may lack families, because its creation can have been interrupted.
@@ -193,23 +194,26 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
 
 /// Checks that no write is lost if the invalid end of the MANIFEST is cut off. The writes that the
 /// removed edits have flushed must still be in the WALs, which end with `sequence`.
-fn check_cut_edits(dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<()> {
+fn check_cut_edits(wal_dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<()> {
     // After a power cut, the edits after a hole can know of later writes than the sync marker.
     if let Some(hole) = &files.manifest.hole
         && sequence < hole.later_sequence
     {
-        return Err(wals::wrong_end(dir, sequence, hole.later_sequence));
+        return Err(wals::wrong_end(wal_dir, sequence, hole.later_sequence));
     }
 
     if files.manifest.has_lost_flush(&files.wals) {
         let expected = "the WAL that only some column families have flushed";
-        return Err(corrupt(CorruptionKind::Wal, dir, expected, "none"));
+        return Err(corrupt(CorruptionKind::Wal, wal_dir, expected, "none"));
     }
     Ok(())
 }
 
-/// Reports missing data as the result of a hole in the MANIFEST, if there is one. RocksDB has then
-/// deleted files in accordance with the edits that the plan cannot use.
+/// Rewrites an error about missing writes or mismatched files so that it names the MANIFEST's hole
+/// as the cause. Returns any other error unchanged, and all errors if there is no hole.
+///
+/// The plan cannot use the edits from the hole on, but RocksDB may have deleted files because of
+/// them.
 fn attribute_to_hole(manifest: &Manifest, error: Error) -> Error {
     let Some(hole) = &manifest.hole else {
         return error;
@@ -338,7 +342,7 @@ fn check_synced(inspection: &Inspection, recovered: u64) -> Result<()> {
 }
 
 /// Checks that each WAL has at least as many valid bytes as the MANIFEST records as synced.
-fn check_wal_lengths(dir: &Path, files: &DatabaseFiles, state: &ManifestState) -> Result<()> {
+fn check_wal_lengths(wal_dir: &Path, files: &DatabaseFiles, state: &ManifestState) -> Result<()> {
     for (number, synced_len) in state.required_wals() {
         let wal = files.wals.iter().find(|wal| wal.number == *number);
         let found = match wal.map(|wal| wal.prefix().end as u64) {
@@ -347,7 +351,7 @@ fn check_wal_lengths(dir: &Path, files: &DatabaseFiles, state: &ManifestState) -
             None => "no file".to_owned(),
         };
 
-        let file = dir.join(format!("{number:06}.log"));
+        let file = wal_dir.join(format!("{number:06}.log"));
         let expected = format!("{synced_len} synced bytes");
         return Err(corrupt(CorruptionKind::Wal, &file, &expected, &found));
     }
@@ -359,7 +363,7 @@ fn check_wal_lengths(dir: &Path, files: &DatabaseFiles, state: &ManifestState) -
 ///
 /// `last_in_wals` is the last sequence number in the WALs, or `None` if they have no writes.
 fn check_wals_cover_flushes(
-    dir: &Path,
+    wal_dir: &Path,
     state: &ManifestState,
     last_in_wals: Option<u64>,
 ) -> Result<()> {
@@ -368,12 +372,12 @@ fn check_wals_cover_flushes(
 
     match last_in_wals {
         Some(last) if last < flushed_by_any_family => {
-            Err(wals::wrong_end(dir, last, flushed_by_any_family))
+            Err(wals::wrong_end(wal_dir, last, flushed_by_any_family))
         }
         None if flushed_by_all_families < flushed_by_any_family => {
             let expected = format!("a WAL from sequence number {}", flushed_by_all_families + 1);
             let found = "none, although only some column families are flushed";
-            Err(corrupt(CorruptionKind::Wal, dir, &expected, found))
+            Err(corrupt(CorruptionKind::Wal, wal_dir, &expected, found))
         }
         _ => Ok(()),
     }

@@ -47,8 +47,9 @@ pub(crate) fn plan_of_repair(dir: &Path, wal_dir: &Path) -> Result<Plan> {
     })
 }
 
-/// Adds evidence to the error of an open: the newer RocksDB that has written to the database, or
-/// the entries that were in lost SST files.
+/// Returns the error of a failed open with more evidence. If a newer RocksDB has written to the
+/// database, the error reports that version instead of corruption. Otherwise an error about a
+/// corrupt database also names the entries in its unreadable SST files.
 pub(super) fn explain(db_dir: &Path, wal_dir: &Path, error: Error) -> Error {
     let mut error = rocksdb_version::explain(db_dir, wal_dir, error);
     if let Reason::Corruption { kind, found, .. } = &mut error.0

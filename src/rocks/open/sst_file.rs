@@ -76,6 +76,7 @@ pub(super) enum Fault {
 
 impl SstFile {
     /// Describes how this file differs from the SST file that the MANIFEST lists under `number`.
+    /// Returns `None` if no difference is found.
     pub(super) fn difference(&self, number: u64, listed: &LiveSst) -> Option<String> {
         if self.len != listed.len {
             return Some(format!("{} of {} bytes", self.len, listed.len));
@@ -120,7 +121,9 @@ pub(super) fn read(path: &Path) -> Result<SstFile> {
     }
 }
 
-/// Verifies the footer and the meta blocks of a file of `len` bytes, for [`SstFile::origin`].
+/// Verifies the footer and the meta blocks of a file of `len` bytes, and returns the identity that
+/// the file records. Returns `Ok(None)` if it records none, or if only RocksDB can verify its
+/// format or checksum.
 ///
 /// `read` takes an offset and a length. It is not called again after it has returned `None`.
 pub(super) fn verify(
@@ -147,7 +150,8 @@ struct Footer {
 }
 
 impl Footer {
-    /// Verifies a footer. Returns `None` for a format or checksum that only RocksDB can verify.
+    /// Verifies and decodes the footer that begins at `offset` in its file. Returns `None` for a
+    /// format or checksum that only RocksDB can verify.
     fn parse(
         mut bytes: [u8; FOOTER_LEN],
         offset: u64,
@@ -224,6 +228,7 @@ fn verify_meta_blocks(
             continue;
         }
 
+        // A block handle consists of the offset and the length of the block.
         let offset = handle.varint().ok_or(Fault::Block)?;
         let len = handle.varint().ok_or(Fault::Block)?;
         let block = read_block(offset, len).ok_or(Fault::Block)?;

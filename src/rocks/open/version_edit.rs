@@ -222,7 +222,8 @@ impl ManifestState {
         Some(self.min_wal..self.flushed_wals_end()?)
     }
 
-    /// Returns whether the SST files of one family may have later writes than those of another.
+    /// Returns whether the families differ in the first WAL that they have not flushed. The SST
+    /// files of one family may then have later writes than those of another.
     pub(crate) fn has_partial_flush(&self) -> bool {
         // An idle family's number may be out of date, but all WALs below `min_wal` are flushed.
         let unflushed_wals = self
@@ -312,7 +313,8 @@ impl<'a> Input<'a> {
         self.rest.split_off(..usize::try_from(len).ok()?)
     }
 
-    /// Skips the value of a tag that this module does not use.
+    /// Skips the value of a tag that this module does not use. Returns `None` if the length of the
+    /// value is unknown.
     fn skip(&mut self, tag: u64) -> Option<()> {
         match tag {
             tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => {

@@ -180,8 +180,8 @@ const RECYCLED_RECORD: &str = "a record of a recycled WAL in a new WAL";
 const WRONG_CHECKSUM: &str = "a record with a wrong checksum";
 const INVALID_BEFORE_VALID: &str = "an invalid record before valid ones";
 
-/// Returns the offset that RocksDB (11.8, `ReadPhysicalRecord`) would read forever, if any: that of
-/// a recyclable header in a WAL whose first record is plain.
+/// Returns the offset at which RocksDB would loop forever, if there is one. RocksDB 11.8
+/// (`ReadPhysicalRecord`) does so at a recyclable header in a WAL whose first record is plain.
 ///
 /// The search moves through the WAL as RocksDB does: it steps over valid records, and skips the
 /// rest of a block after anything else. The caller has verified the records before `start`.
@@ -487,7 +487,8 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Collects the valid records after the invalid one at `offset`, whose length is unknown.
+    /// Collects the valid records after the invalid one at `offset`. The length of the invalid
+    /// record cannot be trusted, so each later byte is tried as the start of a record.
     fn tail_from(&self, offset: usize) -> TornTail<'a> {
         let mut tail = TornTail {
             offset,
@@ -660,7 +661,9 @@ impl<'a> RecordReader<'a> {
         })
     }
 
-    /// Returns whether the checksum is valid for another length of the payload.
+    /// Returns whether the record at the start of `rest` matches its checksum at any length within
+    /// the block. The caller has rejected the record as it is stored, so a match means that its
+    /// length field is corrupt.
     fn has_corrupt_length(&self, rest: &[u8]) -> bool {
         let Some((header, body)) = RecordHeader::split(rest) else {
             return false;
@@ -668,7 +671,9 @@ impl<'a> RecordReader<'a> {
         let Some((format, _)) = type_of(header.kind) else {
             return false;
         };
-        if self.payload_of(format, body).is_none() {
+        // An intact record of an older WAL would match its checksum too, but is no corruption.
+        let lacks_this_wal_number = self.payload_of(format, body).is_none();
+        if lacks_this_wal_number {
             return false;
         }
 

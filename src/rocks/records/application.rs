@@ -13,8 +13,9 @@ use super::{Records, check_len};
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{self, BatchEncoder};
 
-/// The shortest key for an open end. Hardly any key reaches it, so the search for one is quick.
-const OPEN_END: [u8; 32] = [u8::MAX; 32];
+/// The initial open end. Only a key that begins with all these bytes makes a longer one necessary.
+/// Hardly any key does, so the search for such keys is quick.
+const SHORTEST_OPEN_END: [u8; 32] = [u8::MAX; 32];
 
 /// A range deletion of the application counts as this many towards the limit per memtable. The
 /// application's ranges can overlap, and RocksDB 11.8 then needs quadratic time: 2,000 nested
@@ -135,7 +136,8 @@ impl ApplicationChange {
         16 * records + self.field_lens().iter().sum::<usize>()
     }
 
-    /// Returns the lengths of key and value, of the ends of a range, or of all rows of a buffer.
+    /// Returns the lengths of the change's two fields: key and value, or start and end of a range.
+    /// A missing field has length 0, and all rows of a buffer count as one field.
     fn field_lens(&self) -> [usize; 2] {
         match &self.change {
             RowChange::Put { key, value } => [key.len(), value.len()],
@@ -143,7 +145,7 @@ impl ApplicationChange {
             RowChange::PutAll(buffer) => [buffer.bytes.len(), 0],
             RowChange::DeleteRange(range) => [
                 range.start.len(),
-                range.end.as_ref().map_or(OPEN_END.len(), Vec::len),
+                range.end.as_ref().map_or(SHORTEST_OPEN_END.len(), Vec::len),
             ],
         }
     }
@@ -151,6 +153,10 @@ impl ApplicationChange {
 
 impl Records {
     /// Adds changes of the application's data to `encoder`, in their order.
+    ///
+    /// # Errors
+    /// A family does not exist or belongs to the store, a key or value is too long, or `end_of`
+    /// fails for a range.
     pub(crate) fn put_application(
         &self,
         encoder: &mut BatchEncoder,
@@ -204,7 +210,7 @@ impl Records {
     /// Lengthens the open end, if necessary, so that it sorts after `key`. This happens when a put
     /// is encoded, so that a later deletion covers the key even while its write is still queued.
     fn extend_open_end(&self, key: &[u8]) {
-        if key.starts_with(&OPEN_END) {
+        if key.starts_with(&SHORTEST_OPEN_END) {
             let run_len = key.iter().take_while(|byte| **byte == u8::MAX).count();
             self.open_end_len.fetch_max(run_len + 1, Ordering::SeqCst);
         }
@@ -225,27 +231,31 @@ impl Records {
             return Ok(end.clone());
         }
 
-        // Search only once, because each search sorts all range deletions of the memtable.
+        // Search the stored keys of a family only once, because each search sorts all range
+        // deletions of the memtable. Later puts extend the open end themselves.
         let mut searched_families = self.searched_families.lock();
         if !searched_families.contains(family) {
-            self.search_highest_key(family)?;
+            self.extend_open_end_past_stored_keys(family)?;
             searched_families.insert(family.to_owned());
         }
 
         let len = self.open_end_len.load(Ordering::SeqCst);
-        Ok(vec![u8::MAX; len.max(OPEN_END.len())])
+        Ok(vec![u8::MAX; len.max(SHORTEST_OPEN_END.len())])
     }
 
-    /// Reads the highest stored key of a family, and makes the open end sort after it. That key may
-    /// have been written before the store was opened.
-    fn search_highest_key(&self, family: &str) -> Result<()> {
+    /// Lengthens the open end, if necessary, so that it sorts after all stored keys of a family,
+    /// including keys that were written before the store was opened.
+    fn extend_open_end_past_stored_keys(&self, family: &str) -> Result<()> {
+        // Lower keys sort before any open end already, so the search leaves them out.
         let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(OPEN_END);
+        options.set_iterate_lower_bound(SHORTEST_OPEN_END);
         let handle = self.application_family(family)?;
         let mut rows = self.families.rocks.raw_iterator_cf_opt(&handle, options);
         rows.seek_to_last();
         rows.status()
             .map_err(|e| self.health.read_failed(family, e))?;
+
+        // If the search has found no key, the empty key leaves the open end as it is.
         self.extend_open_end(rows.key().unwrap_or_default());
         Ok(())
     }

@@ -69,7 +69,9 @@ impl Records {
         low: &[u8],
         high: &[u8],
     ) -> Result<()> {
-        for (key, part) in self.parts(low, high, changes.groups().collect()) {
+        // Delete the states and entries first, also those of groups that exist only in `changes` so
+        // far. The range deletion below reaches only the raft family.
+        for (key, part) in self.routed_parts(low, high, changes.groups().collect()) {
             match part {
                 RoutedRecords::State(..) => self.delete(changes, &key)?,
                 RoutedRecords::Entries(group, indexes) => {
@@ -100,7 +102,7 @@ impl Records {
         // A part is a state or a range of entries, which other families hold. `from` is the key at
         // which the raft family continues.
         let mut from = low.to_vec();
-        for (key, part) in self.parts(low, high, BTreeSet::new()) {
+        for (key, part) in self.routed_parts(low, high, BTreeSet::new()) {
             self.scan_records(&from, Some(&key), &mut visit)?;
             from = match part {
                 _ if has_ended.get() => key,
@@ -124,9 +126,10 @@ impl Records {
         self.scan_records(&from, Some(high), visit)
     }
 
-    /// Returns the states and ranges of entries that can lie in `[low, high)`, by their first keys.
-    /// It considers the stored groups and the additional `groups`, which may not be written yet.
-    fn parts(
+    /// Returns the parts of the key range `[low, high)` that are stored outside the raft family:
+    /// states and ranges of entries, each under its first key. The records need not exist. The
+    /// result covers the stored groups and the additional `groups`, which may not be written yet.
+    fn routed_parts(
         &self,
         low: &[u8],
         high: &[u8],

@@ -62,6 +62,8 @@ impl Records {
         for span in families.live_ssts()?.iter().filter_map(span_of) {
             match span {
                 Span::Segments(segments) => newest = newest.max(*segments.end()),
+                // The keys of group 0 have no segment number. Any of them may be dead, so they
+                // raise the upper bound of the dead indexes instead.
                 Span::GroupZero(indexes) => {
                     map.group_zero_dead_end = map.group_zero_dead_end.max(indexes.end)
                 }
@@ -129,12 +131,13 @@ impl Records {
         }
     }
 
-    /// Returns the record of an entry.
+    /// Returns the record of an entry, or `None` if the group has no live entry at `index`.
     pub(crate) fn entry(&self, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
         let Some(segments) = &self.segments else {
             return self.record(&keys::entry_buf(group, index));
         };
 
+        // Keep a move from taking the entry to another segment between the lookup and the read.
         let _not_moving = segments.moving.read();
         let indexes = index..index.saturating_add(1);
         let Some(extent) = segments.map.lock().locate(group, indexes.clone()) else {
@@ -182,8 +185,8 @@ impl Records {
         scanned.map(drop)
     }
 
-    /// Visits the entries within `indexes` until `visit` breaks, also those after a gap or after
-    /// the last index.
+    /// Visits the stored entries within `indexes` until `visit` breaks. Unlike `scan_entries`, this
+    /// continues after a missing entry, and also finds entries beyond the group's last index.
     pub(crate) fn scan_stored_entries(
         &self,
         group: u64,
@@ -226,7 +229,8 @@ impl Records {
     }
 
     /// Visits the live entries within `indexes`, with an iterator for each run of entries in one
-    /// segment. `cache_use_for` receives the size of each run.
+    /// segment. `cache_use_for` receives the size of each run. Returns `Break` if `visit` has ended
+    /// the scan.
     fn scan_extents(
         &self,
         segments: &Segments,
@@ -279,8 +283,9 @@ enum CacheUse {
 }
 
 impl CacheUse {
-    /// Chooses for an open or a move, which read an extent of this size only once. Only short
-    /// extents are cached, because their blocks also hold the entries of other groups.
+    /// Returns the cache use for an extent of this size that is read only once, as by an open or a
+    /// move. Only short extents are cached, because their blocks also hold the entries of other
+    /// groups.
     fn for_single_pass(stored_bytes: u64) -> CacheUse {
         if stored_bytes < 2 * BLOCK_LEN as u64 {
             CacheUse::Fill
@@ -334,7 +339,8 @@ impl<'a> EntryIterator<'a> {
         })
     }
 
-    /// Calls `visit` with the index and the record of each entry, until it breaks.
+    /// Calls `visit` with the index and the record of each entry, and returns `Break` if `visit`
+    /// has ended the scan. Missing entries are skipped, but a malformed key is corruption.
     fn visit(
         mut self,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
@@ -408,7 +414,8 @@ pub(in crate::rocks) fn read_extent(
     Ok(rows)
 }
 
-/// Adds the entries that cannot be read to the error of a corrupt SST file.
+/// Adds the group and the indexes of the unreadable entries to the message of a corruption error.
+/// Returns other errors unchanged.
 fn name_unreadable_entries(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     if let Error(Reason::Corruption { expected, .. }) = &mut error {
         *expected = format!("{expected} with the entries {indexes:?} of group {group}");
@@ -416,7 +423,8 @@ fn name_unreadable_entries(mut error: Error, group: u64, indexes: Range<u64>) ->
     error
 }
 
-/// Reads the segment map from its records.
+/// Reads the segment map from its records. `states` supplies the last indexes, at which the open
+/// extents end.
 ///
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
@@ -470,11 +478,11 @@ fn end_of_open_extent(
     group: u64,
     extent: &Extent,
 ) -> Result<u64> {
-    let last_record = states
+    let last_index_record = states
         .get(group, Meta::LastIndex)
         .and_then(|bytes| record::decode_meta::<LastIndex>(group, bytes).ok());
     let mut end = extent.end;
-    if let Some(record) = &last_record {
+    if let Some(record) = &last_index_record {
         end = end.max(record.last_index.saturating_add(1));
     }
 
@@ -491,7 +499,7 @@ fn end_of_open_extent(
     });
 
     match scan_result {
-        Err(e) if last_record.is_none() => Err(e),
+        Err(e) if last_index_record.is_none() => Err(e),
         // If the last index is known, ignore an error: one unreadable block must not prevent the
         // open of the whole store. The open of the group retries this read.
         _ => Ok(end),

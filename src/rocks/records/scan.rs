@@ -123,6 +123,7 @@ impl Records {
 
             match group.and_then(|group| group.checked_add(1)) {
                 Some(next_group) => iterator.seek(keys::group_floor(next_group)),
+                // The key belongs to no group, or to the highest possible group.
                 None => iterator.seek(keys::GROUP_ZERO),
             }
         }

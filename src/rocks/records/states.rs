@@ -53,8 +53,8 @@ impl Records {
         Ok(BatchEncoder::of(batch.data()))
     }
 
-    /// Reads the states of all groups from RocksDB, where they follow the records of the segment
-    /// map.
+    /// Reads the states of all groups from RocksDB. Their family also holds the extents of the
+    /// segment map, whose keys sort first, so the scan begins after the extents.
     pub(super) fn read_states(&self) -> Result<StateRecords> {
         let mut records = StateRecords::default();
         let options = scan_options(ScanLength::Long);
@@ -130,7 +130,8 @@ impl Records {
     }
 
     /// Notes that the bytes at `place` in the batch are a state record, so that the writer can
-    /// update the copy of the states in memory.
+    /// update the copy of the states in memory. Does nothing for a record of the raft family, which
+    /// has no such copy.
     #[inline]
     pub(crate) fn list_meta(
         &self,
@@ -157,6 +158,8 @@ impl Records {
         batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, &*key);
 
         changes.append_deletion(batch.data());
+
+        // A change without a place in the batch removes the record from the copy in memory.
         changes.list_state(StateChange {
             group,
             meta,

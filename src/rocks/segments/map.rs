@@ -54,7 +54,8 @@ impl Extent {
         }
     }
 
-    /// Returns the extent that a stored record describes, or `None` if it would be empty.
+    /// Returns the extent that begins at index `first` and has this stored record, or `None` if it
+    /// would be empty.
     pub(crate) fn of_record(first: u64, record: &ExtentRecord) -> Option<Extent> {
         let ExtentRecord {
             end,
@@ -66,7 +67,6 @@ impl Extent {
             return None;
         }
 
-        // `resized` brings the stored size into the valid range.
         let extent = Extent {
             first,
             end,
@@ -74,9 +74,13 @@ impl Extent {
             bytes,
             is_open,
         };
+
+        // The indexes stay the same. The call only clamps the stored `bytes` to `1..=u32::MAX`, so
+        // that live entries never count as 0 bytes and sums of sizes cannot overflow.
         Some(extent.resized(first..end))
     }
 
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> u64 {
         self.end - self.first
     }
@@ -95,8 +99,9 @@ impl Extent {
         error <= self.bytes / 8 + 1024
     }
 
-    /// Returns whether the extent can take `len` more entries of this total size, and updates
-    /// `drift`.
+    /// Returns whether the extent can take `len` more entries with `bytes` in total, without
+    /// becoming too large or too uneven. Updates `drift` even if the answer is no. The extent must
+    /// not be empty.
     ///
     /// The map estimates the size of a part of an extent from its mean entry size, so the entries
     /// should have similar sizes. The *drift* sums how far each addition has differed from the
@@ -111,7 +116,8 @@ impl Extent {
             && drift.unsigned_abs() <= DRIFT_BYTES_MAX + self.bytes / 16
     }
 
-    /// Returns an extent of other indexes, whose entries have the same mean size.
+    /// Returns a copy of this extent that covers `indexes`. Its size is estimated from the mean
+    /// entry size of this extent, which must not be empty.
     pub(crate) fn resized(&self, indexes: Range<u64>) -> Extent {
         let bytes = u128::from(self.bytes) * u128::from(indexes.end - indexes.start)
             / u128::from(self.len());
@@ -127,7 +133,8 @@ impl Extent {
         }
     }
 
-    /// Returns the entries within `indexes`, if there are any.
+    /// Returns the part of this extent within `indexes`, if there is one. The part of an open
+    /// extent is open only if it includes the last entry.
     pub(crate) fn part(&self, indexes: &Range<u64>) -> Option<Extent> {
         let first = self.first.max(indexes.start);
         let end = self.end.min(indexes.end);
@@ -197,7 +204,7 @@ pub(crate) struct SegmentMap {
 struct LiveBytes(BTreeMap<u64, u64>);
 
 impl LiveBytes {
-    /// Counts `bytes` more as live in a segment.
+    /// Counts `bytes` more as live in a segment, unless they belong to group 0.
     #[inline]
     fn add(&mut self, group: u64, segment: u64, bytes: u64) {
         if group == 0 {
@@ -240,8 +247,8 @@ fn positions(extents: &[Extent], indexes: &Range<u64>) -> Range<usize> {
 }
 
 impl SegmentMap {
-    /// Adds a stored extent after the earlier ones of its group. Returns false if it violates an
-    /// invariant.
+    /// Adds a stored extent after the earlier extents of its group. Returns false, without adding
+    /// it, if the previous extent is open or ends after the first index of this one.
     pub(crate) fn load(&mut self, group: u64, extent: Extent) -> bool {
         let log = self.logs.entry(group).or_default();
         if let Some(last) = log.extents.last()
@@ -255,8 +262,12 @@ impl SegmentMap {
         true
     }
 
-    /// Adds entries, which replace those with the same indexes. The caller sets `new.is_open` if
-    /// the same write stores the last index of the log, which allows the extent to stay open.
+    /// Adds the entries of `new`, which replace any entries with the same indexes. They join the
+    /// previous extent if that can take them, and otherwise become a separate extent. Pushes the
+    /// changes that the caller has to store to `edits`.
+    ///
+    /// The caller sets `new.is_open` if the same write stores the last index of the log, which
+    /// allows the extent to stay open.
     #[inline]
     pub(crate) fn insert(&mut self, group: u64, mut new: Extent, edits: &mut Vec<Edit>) {
         let mut log = self.logs.entry(group).or_default();
@@ -314,7 +325,8 @@ impl SegmentMap {
         edits.push(Edit::Put(changed_extent));
     }
 
-    /// Removes the entries within `indexes`.
+    /// Removes a group's entries within `indexes`, and pushes the changes that the caller has to
+    /// store to `edits`. For group 0, also raises `group_zero_dead_end` above the removed entries.
     pub(crate) fn remove(&mut self, group: u64, indexes: &Range<u64>, edits: &mut Vec<Edit>) {
         let Some(GroupExtents { extents, .. }) = self.logs.get_mut(&group) else {
             return;
@@ -325,6 +337,9 @@ impl SegmentMap {
         let mut remainders = Vec::new();
         for extent in extents.get(affected_positions.clone()).unwrap_or_default() {
             self.live.remove_extent(group, extent);
+
+            // The key of a record contains the first index. A remaining first part therefore
+            // overwrites the old record, which otherwise has to be deleted.
             match extent.part(&(0..indexes.start)) {
                 Some(before) => remainders.push(before),
                 None => edits.push(Edit::Delete(extent.first)),
@@ -347,7 +362,8 @@ impl SegmentMap {
         }
     }
 
-    /// Makes the extents of a group independent of its last index, which a tool is about to change.
+    /// Closes the open extent of a group, if it has one, and pushes its exact record to `edits`.
+    /// Its end then no longer follows from the last index, which a tool is about to change.
     pub(crate) fn close(&mut self, group: u64, edits: &mut Vec<Edit>) {
         if let Some(log) = self.logs.get_mut(&group) {
             close(log.extents.last_mut(), edits);

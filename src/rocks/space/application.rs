@@ -30,8 +30,9 @@ use crate::rocks::db::Db;
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Space {
-    /// Updates the space that the margin keeps for a compaction of the application's families. The
-    /// part that `running` already covers is not counted again.
+    /// Updates the reservation of the `running` compactions of the application's families. Then
+    /// sets the space that the margin keeps for such a compaction: the size of these families, less
+    /// the output that `running` already accounts for.
     pub(super) fn measure_application_copy(&self, running: &mut ApplicationCopy) {
         let families = &self.families;
         running.update(families);
@@ -102,7 +103,9 @@ impl Db {
         self.space.measure_application_copy(&mut running);
     }
 
-    /// Compacts all SST files of a family of the application, and waits for the end.
+    /// Compacts all SST files of a family of the application, and waits for the end. If the output
+    /// does not fit, waits for RocksDB's running compactions and tries once more. Fails if `family`
+    /// is not one of the application.
     pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
         if !self.families.of_application().any(|name| name == family) {
             let reason = format!(

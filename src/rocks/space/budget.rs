@@ -63,7 +63,8 @@ impl Budget {
         disk.reserve(purpose, bytes, bytes_to_hold, self.sizes(disk, segment))
     }
 
-    /// Returns the sizes that determine the margins on `disk`. Files on other disks do not count.
+    /// Returns the sizes that determine the margins on `disk`, if a segment has `segment` bytes.
+    /// Files on other disks do not count.
     pub(super) fn sizes(&self, disk: &Disk, segment: u64) -> Sizes {
         let mut sizes = Sizes::default();
         if disk.is_same(&self.sst_disk) {
@@ -83,8 +84,12 @@ impl Budget {
         sizes
     }
 
-    /// Retries an attempt that lacks space until the reclaimer has freed all it can. A write that
-    /// follows a compaction of the log therefore succeeds, and a refusal is rarely transient.
+    /// Calls `attempt` until it no longer fails for lack of space, and wakes the reclaimer after
+    /// each such failure. Returns the last error once the reclaimer has freed all it can,
+    /// `WAIT_MAX` has passed, or the store closes.
+    ///
+    /// A write that follows a compaction of the log therefore succeeds, and a refusal is rarely
+    /// transient.
     pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
         // Wait for two rounds of the reclaimer, because the first may have begun before this call.
         // Entries wait for a third round: a snapshot that waits at the same time gives up after
@@ -131,6 +136,7 @@ impl SnapshotSpace for Budget {
     }
 
     fn delete(&self, path: &Path) {
+        // Keep a large file open across its deletion, so that the deleter can free it in parts.
         let deletion = Deletion::prepare(path);
         remove_or_warn(path);
         self.deleter.add(deletion);

@@ -65,7 +65,8 @@ impl Drop for RunningCompaction<'_> {
 }
 
 impl Compactions {
-    /// Records an event for [`Compactions::take_events`].
+    /// Lets `update` set events, and wakes the reclaimer in [`Compactions::take_events`] if any of
+    /// them is new.
     pub(crate) fn update_events(&self, update: impl FnOnce(&mut SstEvents)) {
         let mut events = self.events.lock();
         let before = *events;
@@ -111,11 +112,13 @@ impl Compactions {
 
     /// Sleeps for a moment, between two checks of a loop that polls background work.
     pub(crate) fn sleep_briefly(&self) {
-        // Wait on a private condition variable. This may be a thread of the application, and
-        // parking it could consume an `unpark` that the application relies on.
+        // Wait on a private condition variable, which is never notified. `events` only serves as
+        // the mutex that such a wait requires. This may be a thread of the application, and parking
+        // it could consume an `unpark` that the application relies on.
         Condvar::new().wait_for(&mut self.events.lock(), Duration::from_millis(2));
     }
 
+    /// Returns whether a guard from `start` exists, so that writes have to check `awaited_flush`.
     pub(crate) fn is_running(&self) -> bool {
         self.is_running.load(Ordering::SeqCst)
     }

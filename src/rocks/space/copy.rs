@@ -34,9 +34,10 @@ impl ApplicationCopy {
         self.automatic_bytes.max(self.rewrite_bytes)
     }
 
-    /// Reserves the part of the output that is not written yet.
+    /// Resizes the reservation to the part of the output that is not written yet. While space is
+    /// plentiful, reserves the whole output instead.
     pub(super) fn update(&mut self, families: &Families) {
-        // The measurement lists a directory, so skip it while space is plentiful.
+        // `unwritten_bytes` has to list a directory, so call it only if space is short.
         if self.bytes() > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
             self.reservation.resize(self.unwritten_bytes(families));
         } else {
@@ -50,7 +51,8 @@ impl ApplicationCopy {
     }
 }
 
-/// Returns the size of the SST files that are not yet a part of the database.
+/// Estimates the output that running compactions have written so far: the size of the SST files on
+/// the disk that are neither a part of the database nor obsolete. Returns 0 if that is unknown.
 ///
 /// These include the output of a flush, and inputs that RocksDB is just deleting. Taking them for
 /// written output is harmless: the flush has a separate reservation, and the space of the inputs is

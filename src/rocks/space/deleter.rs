@@ -45,8 +45,9 @@ impl Deletion {
         Some(Deletion { path, file })
     }
 
-    /// Frees one part of the file if that is safe. Returns how long to pause before the next step,
-    /// or `None` if the file should be closed.
+    /// Frees the last part of the file if that is safe. Returns how long to pause before the next
+    /// step. Returns `None` if the file should be closed: it is empty, it has another hard link, or
+    /// a system call has failed.
     fn shorten(&self) -> Option<Duration> {
         // The deletion may still be pending: RocksDB keeps a dropped SST file until its iterators
         // and a running flush have ended.

@@ -106,7 +106,8 @@ impl Disk {
     }
 }
 
-/// Creates a file without a name, which no crash leaves behind.
+/// Creates a file in `dir` and unlinks it at once, so that its space returns when it is closed or
+/// the process crashes.
 pub(super) fn probe_file(dir: &Path) -> io::Result<File> {
     let path = dir.join(PROBE_FILE);
     let file = File::create(&path)?;

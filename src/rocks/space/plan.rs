@@ -92,7 +92,7 @@ impl Candidate {
     }
 }
 
-/// Returns the position of the next candidate to reclaim.
+/// Returns the position of the next candidate to reclaim, or `None` if no step is worthwhile.
 ///
 /// Drops come first. Live data is copied only while the dead bytes of all candidates exceed an
 /// allowance, because most live entries will soon be deleted anyway. The candidate with the
@@ -121,7 +121,8 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
         return None;
     }
 
-    // The factor keeps the integer division from rounding small ratios to 0.
+    // The factor keeps the integer division from rounding small ratios to 0. A candidate that is
+    // worth copying has dead bytes, so the divisor is not 0.
     let (position, _) = candidates
         .iter()
         .enumerate()

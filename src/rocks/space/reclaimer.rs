@@ -105,7 +105,7 @@ impl Reclaimer {
             merge_backoff: Backoff::default(),
             seal_backoff: Backoff::default(),
             probe_backoff: Backoff::default(),
-            has_dropped: false,
+            needs_recheck: false,
             recheck_backoff: Backoff::default(),
         };
 
@@ -118,7 +118,8 @@ impl Reclaimer {
     }
 
     /// Ends the thread and waits for it. A running rewrite is cancelled only if
-    /// `have_writes_ended`, because that also stops the flushes that later writes would need.
+    /// `have_writes_ended`, because that also stops the flushes that later writes would need. It is
+    /// never cancelled while the store is recovering from a full disk (`must_finish`).
     pub(crate) fn stop(&mut self, have_writes_ended: bool) {
         self.db
             .space
@@ -176,7 +177,9 @@ impl Backoff {
         }
     }
 
-    /// Records the result of an attempt, and logs its error.
+    /// Records the result of an attempt. An effect ends the back-off. An attempt without effect
+    /// lengthens it, and so does an error, which is also logged. A refusal by the admission rule
+    /// changes nothing.
     fn record(&mut self, has_effect: Result<bool>) {
         match has_effect {
             Ok(true) => self.last_failure = None,
@@ -217,7 +220,7 @@ struct ReclaimTarget {
 struct RowUsage {
     /// An estimate, which assumes that live and dead rows compress equally well.
     usage: Usage,
-    /// The most that a rewrite writes, even if they do not.
+    /// The most bytes that a rewrite writes, even if the live rows compress worse than estimated.
     copy_bytes_max: u64,
 }
 
@@ -251,6 +254,7 @@ impl TargetKey {
 }
 
 impl ReclaimTarget {
+    /// Creates a target in one of the store's families. `sst` is `None` for a rewrite.
     fn new(method: Method, usage: Usage, sst: Option<EntrySst>) -> Self {
         let candidate = Candidate { usage, method };
         ReclaimTarget {
@@ -307,8 +311,9 @@ struct ReclaimWorker {
     seal_backoff: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
     probe_backoff: Backoff,
-    /// Whether a corrupt SST file may have been dropped since the last look for corruption.
-    has_dropped: bool,
+    /// Whether a step has had an effect since the last `recheck_corruption`, and so may have
+    /// deleted a corrupt SST file.
+    needs_recheck: bool,
     /// Paces the reads that test whether a drop has removed the corruption.
     recheck_backoff: Backoff,
 }
@@ -360,8 +365,8 @@ impl ReclaimWorker {
     /// Reads the corrupt families of segments again if SST files were deleted since the last such
     /// read. The corrupt file may have been among them.
     fn recheck_corruption(&mut self) {
-        if self.recheck_backoff.is_over() && self.has_dropped {
-            self.has_dropped = false;
+        if self.recheck_backoff.is_over() && self.needs_recheck {
+            self.needs_recheck = false;
             let are_intact = self.db.health.recheck_segments();
             self.recheck_backoff.record(Ok(are_intact));
         }
@@ -392,7 +397,9 @@ impl ReclaimWorker {
         self.reclaim_all(load);
     }
 
-    /// Does the work that a close has to wait for.
+    /// Does the work that a close has to wait for. After a full disk, reclaims space and tries to
+    /// restore the reserve files. Otherwise only merges small SST files, and only if a flush has
+    /// added files since the last round (`has_new_ssts`).
     fn finish(mut self, has_new_ssts: bool) {
         if must_finish(&self.db) {
             // This is the last chance, so ignore all back-offs and the pause between measurements.
@@ -412,8 +419,11 @@ impl ReclaimWorker {
             || (self.db.space.compactions.is_closed() && !must_finish(&self.db))
     }
 
-    /// Classifies the load for the plan. If space is scarce, also makes the deleter free its files
-    /// at once.
+    /// Classifies the load for the plan; `lacks_space` says that a write was refused. If space is
+    /// scarce, also makes the deleter free its files at once.
+    ///
+    /// The written bytes are compared only once per `TICK`. Only that call can return `Quiet`,
+    /// which takes precedence over all other loads.
     fn measure_load(&mut self, lacks_space: bool) -> Load {
         let is_scarce = self.db.space.is_scarce() || lacks_space;
         if is_scarce {
@@ -439,7 +449,9 @@ impl ReclaimWorker {
         }
     }
 
-    /// Seals segments until the memtables are almost empty and the WAL files are small.
+    /// Seals segments until the memtables are almost empty and the WAL files are small, but at most
+    /// `WALS_MAX` times. Does nothing in a borrowed database or while another thread holds the
+    /// checkpoint lock, and stops if a flush would not fit.
     ///
     /// Space stays reserved for the whole memtables, including their deleted entries, until they
     /// are flushed. No flush happens by itself while entries are refused. Several seals may be
@@ -458,6 +470,9 @@ impl ReclaimWorker {
         let segment_bytes = db.space.budget.segment_bytes.load(Ordering::Relaxed);
         let unsealed_limit = segment_bytes.min(db.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
+
+        // Seals may fail to shrink the WAL files. To avoid sealing without end, their size causes
+        // another series of seals only after a pause and further writes.
         let may_retry =
             self.seal_backoff.is_over() && self.sealed_at_bytes != Some(db.wal.written_bytes());
 
@@ -516,7 +531,8 @@ impl ReclaimWorker {
         })
     }
 
-    /// Lists all targets, and sets the pause before the next round.
+    /// Lists all targets, and forgets the failures of former targets. Also sets the pause before
+    /// the next round, in proportion to the time that the listing of the entries' SST files took.
     fn list_targets(&mut self, load: Load) -> Result<Vec<ReclaimTarget>> {
         let start = Instant::now();
         let mut targets = self.entry_targets()?;
@@ -564,7 +580,8 @@ impl ReclaimWorker {
 
             if matches!(result, Ok(true)) {
                 has_effect = true;
-                self.has_dropped = true;
+                // The step may have deleted a corrupt SST file.
+                self.needs_recheck = true;
                 self.failed_targets.remove(&target.key());
 
                 // List the SST files of entries again, since the step may have changed them. Keep
@@ -628,6 +645,8 @@ impl ReclaimWorker {
         let db = &self.db;
         let Candidate { usage, method } = target.candidate;
         let rewrite = |family: &str| {
+            // For a family of the application, `usage.live` is only an estimate, so reserve the
+            // upper bound from its measurement. The store's families have no such measurement.
             let rows = self.application_usage.get(family);
             let copy_bytes = rows.map_or(usage.live, |rows| rows.copy_bytes_max);
             self.cancellable(|| db.rewrite(&Rewrite::of_family(family, copy_bytes)))
@@ -642,6 +661,7 @@ impl ReclaimWorker {
                 let group_zero = self.entry_targets()?.pop();
                 Ok(group_zero.is_some_and(|target| target.candidate.usage.dead < usage.dead / 2))
             }
+            // This is `RewriteApplication`, which names its family, or `RewriteRecords`.
             (_, None) => {
                 let family = target
                     .family
@@ -671,8 +691,9 @@ impl ReclaimWorker {
                 Span::Segments(_) if has_left_level_zero => {
                     targets.push(ReclaimTarget::new(Method::Move, usage, Some(sst)))
                 }
-                // A file without live entries in level 0 needs no rewrite if RocksDB is going to
-                // take it out of that level, because it can be dropped then.
+                // The dead bytes of any other file of group 0 count towards the rewrite. The
+                // exception is a file in level 0 without live entries: unless compactions are
+                // deferred, it will soon leave that level and can be dropped then.
                 Span::GroupZero(_) if usage.live > 0 || self.db.health.defers_compactions() => {
                     group_zero.dead += usage.dead
                 }
@@ -693,7 +714,12 @@ impl ReclaimWorker {
         Ok(targets)
     }
 
-    /// Returns the target for the records outside the segments, if their rewrite may be worthwhile.
+    /// Measures the raft family, which holds the records outside the segments, and returns the
+    /// target for its rewrite. Updates `record_usage` and `next_measurement`.
+    ///
+    /// Returns `None` without a scan if a rewrite is unlikely to be worthwhile, if a pause or
+    /// back-off has not ended, or if the family is corrupt. Also returns `None` if the scan fails
+    /// or is outdated.
     fn record_target(&mut self, load: Load) -> Option<ReclaimTarget> {
         let start = Instant::now();
         let stats = self.db.families.sst_stats();
@@ -749,15 +775,18 @@ impl ReclaimWorker {
         Some(target(usage))
     }
 
-    /// Returns targets for the application's families if their space is needed, and RocksDB is not
-    /// compacting them. A measurement reads all live data, so it is repeated only when the size of
-    /// the family's SST files has changed.
+    /// Returns a target for each intact family of the application whose space is needed: either its
+    /// compactions are deferred, or space is scarce and no compaction of these families is under
+    /// way.
+    ///
+    /// A measurement reads all live data. It is therefore kept in `application_usage`, and repeated
+    /// only when the size of the family's SST files has changed.
     fn application_targets(&mut self) -> Vec<ReclaimTarget> {
         let db = Arc::clone(&self.db);
         let mut targets = Vec::new();
         for family in db.families.of_application() {
-            // Do not measure while the application runs a rewrite. The scan would keep the replaced
-            // SST files on the disk.
+            // Do not measure while the application runs a rewrite, which holds the checkpoint lock.
+            // The scan would keep the replaced SST files on the disk.
             let Some(_no_rewrite) = db.space.compactions.checkpoint.try_lock() else {
                 break;
             };
@@ -822,7 +851,8 @@ impl ReclaimWorker {
             .unwrap_or(0)
     }
 
-    /// Runs work that a close may cancel.
+    /// Runs work that a close may cancel. Returns `Ok` without running it if the thread has to stop
+    /// already.
     fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         // Set the flag before checking for a close. `Reclaimer::stop` uses the opposite order, so
         // either this thread skips the work, or the closing thread cancels it.
@@ -833,6 +863,7 @@ impl ReclaimWorker {
     }
 
     /// Merges each run of small SST files. Backs off if that does not reduce the number of runs.
+    /// Does nothing during that back-off, or while another thread holds the checkpoint lock.
     fn merge_small_ssts(&mut self) {
         let db = &self.db;
         let merge = || {
@@ -858,12 +889,13 @@ impl ReclaimWorker {
     fn purge_tombstones(&mut self) {
         let db = &self.db;
         let costs = &db.space.tombstone_costs;
-        let has_full_margin = || db.space.would_accept(BulkWrite::Proposal, 0);
+        let proposal_bytes = 0;
+        let accepts_proposals = || db.space.would_accept(BulkWrite::Proposal, proposal_bytes);
         let start = Instant::now();
 
         if start >= self.next_purge
             && let Some(family) = costs.due_family(&db.families)
-            && has_full_margin()
+            && accepts_proposals()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
             let rewrite = Rewrite::of_family(family, db.families.family_bytes(family));
@@ -876,7 +908,9 @@ impl ReclaimWorker {
         }
     }
 
-    /// Starts RocksDB's deferred compactions once their output fits, or if they are overdue.
+    /// Starts RocksDB's deferred compactions if the disk has space for twice their output. After
+    /// `DEFERRED_FLUSHES_MAX` flushes, starts them regardless of the space. Until then, returns the
+    /// lack of space as an error.
     fn resume_compactions(&mut self) -> Result<()> {
         let db = &self.db;
         if !db.health.defers_compactions() {

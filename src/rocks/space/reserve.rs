@@ -70,7 +70,7 @@ impl ReserveFile {
         self.disk.dir.join(RESERVE_FILE)
     }
 
-    /// Deletes the file, whatever the free space.
+    /// Deletes the file whatever the free space, by asking for more bytes than any disk has.
     fn release(&self) -> Result<()> {
         self.release_for(u64::MAX)
     }
@@ -89,9 +89,9 @@ impl ReserveFile {
         Ok(())
     }
 
-    /// Returns whether this disk will lack the space for one more segment of `segment_bytes`, after
-    /// `change`. This predicts
-    /// [`Space::is_scarce`](super::Space::is_scarce).
+    /// Predicts [`Space::is_scarce`](super::Space::is_scarce) before an open that takes and frees
+    /// the bytes in `change`. Returns true if the admission rule would then refuse the missing part
+    /// of the reserve file together with one more segment of `segment_bytes`.
     pub(crate) fn will_be_scarce(&self, segment_bytes: u64, change: SpaceChange) -> bool {
         let sizes = Sizes {
             // The limit keeps the sums below from overflowing.
@@ -191,11 +191,14 @@ impl ReserveFile {
         })
     }
 
-    /// Allocates the whole file step by step. Fails if a step would leave less free space than the
-    /// configured size of the file (invariant 2).
+    /// Allocates the whole file step by step, and then tests with a temporary file that a quota
+    /// would allow the same size once more. Fails if that test does, or if a step would leave less
+    /// free space than the configured size of the file (invariant 2).
     fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
+
+        // Each step asks for its own length plus the size of the file, but holds only its length.
         let reserve_step =
             |len| budget.reserve_part(&self.disk, Purpose::Optional, len + self.bytes, len);
 
@@ -204,8 +207,8 @@ impl ReserveFile {
             allocate(file, from, len)?;
         }
 
-        // Check that a quota allows the same size once more. The probe needs a separate file,
-        // because btrfs charges a whole allocation while a file keeps any part of it.
+        // The test for a quota needs a separate file, because btrfs charges a whole allocation
+        // while a file keeps any part of it.
         let probe = probe_file(&self.disk.dir)?;
         for (from, len) in steps {
             // The file is complete. End the probe early rather than take space that writes need.
@@ -218,8 +221,8 @@ impl ReserveFile {
     }
 }
 
-/// Calls `open`, and after a lack of space on one of the disks deletes its reserve file and tries
-/// again.
+/// Calls `open`. If that fails because a disk is full, deletes the reserve file on that disk and
+/// calls `open` again.
 ///
 /// # Errors
 /// [`Reason::NoSpace`]: there is too little space even without the reserve file. Otherwise as
@@ -245,8 +248,10 @@ pub(crate) fn open_releasing_reserve_files<T>(
     }
 }
 
-/// Gives the kind `StorageFull` to an open that RocksDB has failed for lack of space, although the
-/// space has returned before the probe. Returns other errors unchanged.
+/// Converts RocksDB's "no space" error of an open to the kind `StorageFull`, and returns other
+/// errors unchanged. The caller has found no full disk, so the space has returned since the
+/// failure. The new error names the directory of the first reserve file, which is on the disk of
+/// the SST files.
 fn classify_transient_full_disk(error: Error, reserve_files: &[ReserveFile]) -> Error {
     if error.has_no_space_code()
         && let Some(cause) = error.rocksdb_error()

@@ -55,7 +55,8 @@ pub(crate) fn size_of_ssts<'a>(ssts: impl IntoIterator<Item = &'a LiveFile>) -> 
     ssts.into_iter().map(|sst| sst.size as u64).sum()
 }
 
-/// Returns the rewrite that merges a run of small SST files, unless it would include large files.
+/// Returns the rewrite that merges a run of small SST files, or `None` if it would include large
+/// files. The files of `run` must belong to one family and be sorted by their keys.
 ///
 /// RocksDB compacts whole files, so the key range is widened until no file lies partly outside it.
 pub(crate) fn rewrite_of_run(run: &[LiveFile], all_ssts: &[LiveFile]) -> Option<Rewrite> {
@@ -142,6 +143,8 @@ impl Db {
         ssts.retain(|sst| sst.column_family_name == rewrite.family);
         let total_bytes = size_of_ssts(&ssts);
         let linked_bytes = size_of_ssts(ssts.iter().filter(|sst| self.families.is_linked(sst)));
+
+        // These are RocksDB's snapshots, which readers hold; they are not Raft snapshots.
         let pinned_readers = self
             .families
             .property(&rewrite.family, properties::NUM_SNAPSHOTS);
@@ -242,7 +245,12 @@ impl Db {
         result
     }
 
-    /// Reads the range of a rewrite, and compacts it if the read has found no corruption.
+    /// Reads the range of a rewrite, and compacts it if the read has found no corruption. Returns
+    /// `Ok` without a compaction if the family is gone or suspended, or if a close cancels the
+    /// read.
+    ///
+    /// Before the compaction, this may write tombstones for group 0 and flush all families. The
+    /// caller holds the reservation and the guard from `Compactions::start`.
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
         let iterator = self.health.scrub_iterator(family);
@@ -277,8 +285,9 @@ impl Db {
         if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
             self.delete_dead_of_group_zero()?;
         }
-        let has_small_records = self.families.is_store_family(family) && !has_segments(family);
-        if is_whole_family || has_small_records {
+
+        let is_raft_or_states = self.families.is_store_family(family) && !has_segments(family);
+        if is_whole_family || is_raft_or_states {
             // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
             // the old WALs, and a repair needs all families flushed up to the same write.
             self.wal.seal()?;
@@ -359,16 +368,18 @@ impl Db {
             .write(&mut writer, &[BatchEncoder::of(batch.data()).finish()])
     }
 
-    /// Ends a rewrite early; no write may follow. In a borrowed database, a compaction that has
-    /// begun runs to its end, because the `rocksdb` crate can only cancel all background work,
-    /// including the owner's.
+    /// Ends a rewrite early. No write may follow, because this also stops RocksDB's flushes.
+    ///
+    /// In a borrowed database, a compaction that has begun runs to its end, because the `rocksdb`
+    /// crate can only cancel all background work, including the owner's.
     pub(super) fn cancel_rewrite(&self) {
         self.space
             .compactions
             .is_cancelled
             .store(true, Ordering::Relaxed);
         if !self.families.is_borrowed() {
-            self.families.rocks.cancel_all_background_work(false);
+            let wait = false;
+            self.families.rocks.cancel_all_background_work(wait);
         }
     }
 }

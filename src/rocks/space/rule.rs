@@ -72,13 +72,14 @@ pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_fil
     lower_limit.max(next_segment).max(largest_sst_file)
 }
 
-/// Returns the free space that is needed to accept `bytes`, in addition to `reserved` bytes that
-/// are not written yet.
+/// Returns the free space that a disk needs to accept `bytes` for this purpose. The result includes
+/// the margin, and the `reserved` bytes, which were accepted earlier but are not written yet.
 pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, reserved: u64, sizes: Sizes) -> u64 {
     let segment = sizes.segment;
 
-    // Entries leave space for the next snapshot or copy and its margin, less the part of the
-    // snapshot that is already written.
+    // Entries leave space for the next snapshot or compaction of the application's families, and
+    // for the one segment that this work needs as its own margin. The part of a new snapshot that
+    // is already written needs no further space.
     let copy = sizes.largest_snapshot.max(sizes.application_copy);
     let for_copy = (copy + segment).saturating_sub(sizes.new_snapshots);
 

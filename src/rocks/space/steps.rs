@@ -100,7 +100,8 @@ impl Db {
     }
 
     /// Drops an SST file without reading it, unless it has live entries. Returns whether it is
-    /// gone.
+    /// gone. Syncs the WAL first (invariant 1), and deletes the reserve file if the disk is
+    /// completely full.
     ///
     /// # Errors
     /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may
@@ -123,6 +124,8 @@ impl Db {
             // provide that space.
             reserve_file.release_for(METADATA_BYTES / 4)?;
         }
+
+        // Keep a large file open across the drop, so that the deleter can free it in parts.
         let deletion = Deletion::prepare(&self.families.path_of(file));
 
         // Sync once before taking the lock, so that the sync which blocks the writers is short.
@@ -154,8 +157,9 @@ impl Db {
         Ok(is_gone)
     }
 
-    /// Writes the live entries of an SST file to the newest segment. Returns whether all have
-    /// moved.
+    /// Writes the live entries of an SST file to the newest segment, with a sync after each step.
+    /// May seal the newest segment before and afterwards. Returns whether all entries have moved,
+    /// which is never so for a file of group 0.
     ///
     /// # Errors
     /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
@@ -182,12 +186,15 @@ impl Db {
             self.space
                 .reserve_for_copy(&self.wal, purpose, remaining_bytes, remaining_bytes)?;
 
+        // Moved entries are likely to outlive new entries. If they are large enough, a seal before
+        // and after the move keeps them in a segment of their own.
         let gets_separate_segment =
             remaining_bytes >= self.families.memtable_bytes_max() / SEPARATE_SEGMENT_DIVISOR;
+
         // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
         // newest segment if RocksDB has flushed by itself.
-        // Each switch of the WAL since the open has raised the number of the newest segment.
-        let is_sealed = || *span.end() < segments.first + self.wal.switches();
+        let newest_segment = || segments.first + self.wal.switches();
+        let is_sealed = || *span.end() < newest_segment();
         if gets_separate_segment || !is_sealed() {
             self.wal.seal()?;
         }
@@ -235,8 +242,8 @@ impl Db {
         Ok(segments.map.lock().live_bytes(&sst.span) == 0)
     }
 
-    /// Reads the next extents for one step of a move, until they reach half of
-    /// [`EXTENT_BYTES_MAX`].
+    /// Takes extents with their groups from `extents`, and reads their entries for one step of a
+    /// move. Stops once the entries reach half of [`EXTENT_BYTES_MAX`].
     pub(crate) fn read_moved(
         &self,
         extents: &mut impl Iterator<Item = (u64, Extent)>,

@@ -93,10 +93,13 @@ impl IteratorCounters {
         counters.unwrap_or_default()
     }
 
-    /// Returns the deleted keys that an iterator has passed on its way to one row.
+    /// Estimates the number of deleted keys that an iterator has passed on its way to one row.
+    /// `before` has the counters from before that step.
     ///
     /// RocksDB 11.8 also steps over each row of a memtable that a range tombstone in that memtable
-    /// covers, but does not count it as deleted. A few steps are normal, for replaced values.
+    /// covers, but does not count it as deleted. The steps in memtables therefore serve as a second
+    /// estimate. The first `FREE_TOMBSTONES` steps are ignored, since replaced values cause some
+    /// too.
     pub(crate) fn tombstones_since(&self, before: &IteratorCounters) -> u64 {
         let tombstones = self.tombstones.saturating_sub(before.tombstones);
         let steps = self.memtable_steps.saturating_sub(before.memtable_steps);

@@ -24,8 +24,8 @@ pub(crate) fn current_ssts(db: &Db, family: &'static str) -> Result<OldSsts> {
     OldSsts::of(db.families.rocks(), family)
 }
 
-/// Closes the store and deletes `old_ssts`. The caller has written all their records again, and has
-/// synced these writes.
+/// Flushes and closes the store, and deletes `old_ssts` while it still holds the store's lock. The
+/// caller must have written all records of these files again, and synced these writes.
 ///
 /// # Errors
 /// As [`OldSsts::delete`].

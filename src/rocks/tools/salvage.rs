@@ -34,8 +34,8 @@ pub(crate) fn check_acceptable(dir: &Path, view: &DatabaseView) -> Result<()> {
 /// corruption, and gives the store a new identity. The caller holds the lock and has called
 /// [`check_acceptable`].
 pub(crate) fn accept_loss(dir: &Path, view: &DatabaseView) -> Result<()> {
-    // The cuts can remove the only evidence of the loss. If the repair is killed after them, the
-    // store must not open under its old id.
+    // First write a marker that matches no database. The cuts can remove the only evidence of the
+    // loss, so if the repair is killed after them, the store must not open under its old id.
     sync_marker::write_new(dir, &MarkerRecord::of_repair())?;
 
     // The cuts name the view's copies of the files. Apply them to the originals.

@@ -71,7 +71,9 @@ pub(crate) struct DatabaseView {
 }
 
 impl DatabaseView {
-    /// Reads the store in `dir`; `scratch` is an empty directory.
+    /// Copies the database of the store in `dir` to the empty directory `scratch`, and opens as
+    /// much of the copy as is readable. If an open would refuse the store, this call still
+    /// succeeds, and the view holds the error of that open.
     ///
     /// # Errors
     /// [`Reason::Io`]: there is no store, or files cannot be read or copied.
@@ -110,6 +112,8 @@ impl DatabaseView {
             // RocksDB can read nothing without knowing the MANIFEST.
             (Current::Unknown { .. }, _) => Ok(()),
             (_, Ok(plan)) => view.read_planned(plan, dir, &copy_dir),
+            // The plan of a repair tolerates corrupt footers and meta blocks in SST files of
+            // entries.
             (_, Err(_)) => match plan_of_repair(dir, &wal_dir) {
                 Ok(plan) => view.read_planned(&plan, dir, &copy_dir),
                 Err(_) => view.read_refused(&copy_dir),
@@ -140,7 +144,8 @@ impl DatabaseView {
         Ok(view)
     }
 
-    /// Reads the copy as an open would recover it, and runs the checks that follow the recovery.
+    /// Makes the cuts of `plan` in the copy, opens the copy as the view's database, and runs the
+    /// checks that follow a recovery. `dir` is the directory of the original store.
     fn read_planned(&mut self, plan: &Plan, dir: &Path, copy_dir: &Path) -> Result<()> {
         for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
             cut_file(&same_name_in(&cut.path, copy_dir), cut.new_len)?;
@@ -158,7 +163,8 @@ impl DatabaseView {
         Ok(())
     }
 
-    /// Reads the copy of a refused store up to the first corruption of its MANIFEST and its WALs.
+    /// Cuts the MANIFEST and the WALs in the copy of a refused store at their first corruption, and
+    /// opens the rest as the view's database. Also records the cuts and the families in the view.
     fn read_refused(&mut self, copy_dir: &Path) -> Result<()> {
         let mut manifest = Manifest::read(manifest::current_manifest(copy_dir)?)?;
         self.plan_wal_cuts(copy_dir, &manifest)?;
@@ -226,8 +232,8 @@ impl DatabaseView {
         };
 
         let prefix = consistent_prefix(copy_dir, state.min_wal, flushed_sequence)?;
-        self.is_inconsistent =
-            state.has_partial_flush() && prefix.next_sequence <= state.last_sequence;
+        let wals_end_before_ssts = prefix.next_sequence <= state.last_sequence;
+        self.is_inconsistent = state.has_partial_flush() && wals_end_before_ssts;
         self.cuts = prefix.cuts;
         Ok(())
     }
@@ -244,7 +250,8 @@ pub(super) fn same_name_in(file: &Path, dir: &Path) -> PathBuf {
     dir.join(file.file_name().unwrap_or_default())
 }
 
-/// Links the SST files and copies all other files, except the WALs and RocksDB's info log.
+/// Creates the directory `to` with symbolic links to the SST and blob files in `from`, and with
+/// copies of the other files. Leaves out the WALs and RocksDB's info log.
 fn copy_database(from: &Path, to: &Path) -> Result<()> {
     create_private_dir(to)?;
     let from = fs::canonicalize(from).map_err(|e| Error::io("find", from, e))?;

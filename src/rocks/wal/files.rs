@@ -43,7 +43,9 @@ pub(crate) struct StaleWals {
 }
 
 impl StaleWals {
-    /// Enables the cleanup. Without this call, dropping the guard does nothing.
+    /// Enables the cleanup of the WALs in `dir`, of which the newest has the number `newest`. Call
+    /// this only after the last write and flush. Without this call, dropping the guard does
+    /// nothing.
     pub(in crate::rocks) fn arm(&self, dir: &Path, newest: u64) {
         self.newest.get_or_init(|| (dir.to_owned(), newest));
     }

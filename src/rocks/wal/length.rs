@@ -98,7 +98,8 @@ impl WalLength {
     }
 
     /// Lengthens the newest WAL in `dir` if the coming sync is small, and the records have reached
-    /// the end of the file.
+    /// the end of the file. Call this once before each sync, because it resets `unsynced_bytes`. A
+    /// failure is only logged.
     #[inline]
     pub(in crate::rocks) fn prepare_sync(&mut self, dir: &Path) {
         let sync_bytes = std::mem::take(&mut self.unsynced_bytes);
@@ -122,7 +123,9 @@ impl WalLength {
         OPEN_BYTES_MAX + self.written_bytes + split_bytes >= self.file_len
     }
 
-    /// Appends one step of zeros to the newest WAL, unless the file is long enough already.
+    /// Appends one step of zeros to the newest WAL, and sets `file_len` to the position at which
+    /// the next step is due. Appends nothing if the file is long enough already, if it is empty
+    /// (invariant 3), or if the disk has little free space.
     #[cold]
     fn lengthen(&mut self, dir: &Path) -> io::Result<()> {
         // The steps grow with the WAL, so that a store with few writes gets few zeros.
@@ -136,8 +139,9 @@ impl WalLength {
         let (_, newest) = wals.pop().ok_or(io::ErrorKind::NotFound)?;
         let mut file = File::options().append(true).open(newest)?;
 
-        // A recycled file is longer than its records. If the file is shorter than the count,
-        // RocksDB has begun this WAL by itself.
+        // Correct the estimates with the real length. A recycled file may be long enough already.
+        // If the file is shorter than `written_bytes`, RocksDB has begun this WAL by itself, and
+        // the count includes records of the previous WAL.
         self.file_len = file.metadata()?.len();
         self.written_bytes = self.written_bytes.min(self.file_len);
         if self.file_len == 0 || !self.is_step_due() {
@@ -160,8 +164,8 @@ fn overwrites_in_place(dir: &Path) -> bool {
     use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, TMPFS_MAGIC, statfs};
     const ZFS_MAGIC: FsType = FsType(0x2fc1_2fc1);
 
-    let others = [TMPFS_MAGIC, BTRFS_SUPER_MAGIC, ZFS_MAGIC];
-    statfs(dir).is_ok_and(|system| !others.contains(&system.filesystem_type()))
+    let not_in_place = [TMPFS_MAGIC, BTRFS_SUPER_MAGIC, ZFS_MAGIC];
+    statfs(dir).is_ok_and(|system| !not_in_place.contains(&system.filesystem_type()))
 }
 
 #[cfg(not(target_os = "linux"))]

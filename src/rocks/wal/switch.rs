@@ -32,6 +32,7 @@ impl WalSwitch {
     /// a new one sorts all range deletions of the memtable again, at about 2 us for each.
     pub(in crate::rocks) const RANGE_DELETIONS_MAX: u64 = 2048;
 
+    /// Starts the counts at 0, and takes a share of the memory budget if the options have one.
     pub(in crate::rocks) fn new(options: &StoreOptions) -> Self {
         WalSwitch {
             memory: options.memory.as_ref().map(MemoryBudget::add),
@@ -59,8 +60,10 @@ impl WalSwitch {
 
     /// Returns whether a write of `next_bytes` should go to a new WAL.
     ///
-    /// The switch comes before the write that would reach the limit, because the reserve file is
-    /// sized for two WALs. An almost empty WAL takes the write anyway, as a new one would not help.
+    /// The switch comes before the write that would reach the limit, so that a WAL stays below it.
+    /// The size of the reserve file relies on that: it allows an open after a crash to flush the
+    /// contents of two WALs. An almost empty WAL takes the write anyway, as a new one would not
+    /// help.
     pub(in crate::rocks) fn is_due(&self, next_bytes: u64) -> bool {
         let bytes = self.bytes.load(Ordering::Relaxed);
         let limit = self.limit();

@@ -30,6 +30,7 @@ pub(crate) struct SlowCalls {
 pub(super) struct RunningCall<'a>(&'a CallTimer);
 
 impl CallTimer {
+    /// Begins to time a call, which ends when the result is dropped.
     pub(super) fn start(&self) -> RunningCall<'_> {
         self.state.lock().running_since = Some(Instant::now());
         RunningCall(self)

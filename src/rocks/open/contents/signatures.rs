@@ -59,7 +59,8 @@ fn kind_of(file: &Path) -> Option<ForeignKind> {
     }
 }
 
-/// Returns whether a file begins with a valid record of RocksDB's WAL.
+/// Returns whether a file begins with a valid record of RocksDB's WAL. `number` is the WAL number
+/// in the file's name, which the records of a recycled WAL repeat. An unreadable file is no WAL.
 fn is_wal(file: &Path, number: &str) -> bool {
     let mut first_block = Vec::new();
     let block_len = wal_scan::BLOCK_LEN as u64;
