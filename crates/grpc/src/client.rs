@@ -103,7 +103,7 @@ impl AdminClient {
         &self.address
     }
 
-    /// Returns the node's status and its time.
+    /// Returns the node's status, including the time on its clock.
     pub async fn status(&self) -> Result<StatusResponse> {
         let status = self.wait(self.stub().status(Empty {})).await;
         status.map_err(Error::without_effect)
@@ -124,10 +124,11 @@ impl AdminClient {
     /// Replicates a command, and returns its [encoded output](crate::Output).
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Vec<u8>> {
         let command: Vec<u8> = command.into();
-        check_command_len(command.len(), NodeConfig::new("", 1).command_bytes_max())?;
+        let default_len_max = NodeConfig::new("", 1).command_bytes_max();
+        check_command_len(command.len(), default_len_max)?;
 
-        // Limit the commands in flight, so that the others wait here, where a timeout has no
-        // effect.
+        // Limit the commands in flight. A command that times out while it waits here was never
+        // sent, so the caller knows that it has had no effect.
         let start = Instant::now();
         let reserving = self.commands.reserve(command.len() + REMOTE_CALL_BYTES);
         let Ok(_reservation) = timeout(self.timeout, reserving).await else {
@@ -136,7 +137,8 @@ impl AdminClient {
             ));
         };
 
-        let client = self.with_timeout(self.timeout.saturating_sub(start.elapsed()));
+        let time_left = self.timeout.saturating_sub(start.elapsed());
+        let client = self.with_timeout(time_left);
         let request = client.request(ProposeRequest {
             command: command.into(),
         });
@@ -207,6 +209,7 @@ impl AdminClient {
         Stub::new(self.channel.clone())
     }
 
+    /// Wraps a message in a request that passes this client's timeout to the node.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let millis = self.timeout.as_millis() as u64;
@@ -214,6 +217,8 @@ impl AdminClient {
         request
     }
 
+    /// Waits for the response to `call`, a little longer than the timeout, so that the node can
+    /// report its own timeout first. Without a response, the outcome is unknown.
     async fn wait<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
         match timeout(self.timeout + REPORT_TIMEOUT, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -234,7 +239,8 @@ impl StatusResponse {
     }
 }
 
-/// An `io::Error` hides the error that it wraps from the chain of sources.
+/// Returns whether `error` is an `io::Error` that wraps an error of rustls. The wrapped error needs
+/// this check, because it does not appear in the chain of sources.
 fn is_tls_error(error: &(dyn StdError + 'static)) -> bool {
     let wrapped = error
         .downcast_ref::<io::Error>()

@@ -1,4 +1,4 @@
-//! The error of all calls, and its way through gRPC.
+//! The error of all calls, and its conversion to and from a gRPC status.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -186,7 +186,7 @@ impl Error {
         Error { text, ..self }
     }
 
-    /// Removes the doubt from the error of a call that changes nothing.
+    /// Turns `OutcomeUnknown` into `Unavailable`, for the error of a call that changes nothing.
     pub(crate) fn without_effect(self) -> Self {
         if self.is_outcome_unknown() {
             return self.with_kind(ErrorKind::Unavailable);
@@ -197,6 +197,7 @@ impl Error {
     /// Classifies the failure of a call to `address`. The outcome is unknown unless the node itself
     /// has responded, or the request cannot have reached it.
     pub(crate) fn from_status(address: &str, status: &Status) -> Self {
+        // A status that a node has sent names its kind in the metadata.
         let name = status.metadata().get(KIND_KEY);
         let remote = REMOTE_KINDS
             .iter()

@@ -37,6 +37,7 @@ impl Drop for StopOnDrop {
 }
 
 impl Lifecycle {
+    /// Checks the options, opens the port and the store, and spawns the task that runs the node.
     pub(crate) async fn start(
         dir: PathBuf,
         machine: impl Machine,
@@ -116,7 +117,8 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
     })
 }
 
-/// Opens the node's port, and replaces port 0 in the announced address.
+/// Opens the node's port, or returns `None` if the application serves the routes. Replaces port 0
+/// in `options.address` with the port that the system has chosen.
 async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
     let Some(listen) = &options.listen else {
         return Ok(None);
@@ -127,7 +129,7 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
         ))
     };
     let listener = match options.listener.take() {
-        Some(bound) => adopt(&bound),
+        Some(bound) => to_tokio_listener(&bound),
         None => TcpListener::bind(listen).await,
     };
     let listener = listener.map_err(failure)?;
@@ -140,7 +142,7 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
     Ok(Some(listener))
 }
 
-fn adopt(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
+fn to_tokio_listener(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
     listener.set_nonblocking(true)?;
     TcpListener::from_std(listener.try_clone()?)
 }

@@ -57,6 +57,7 @@ pub(crate) enum Task {
         start: Start,
         _guard: OwnedMutexGuard<()>,
     },
+    /// An action that only the leader can run. `sender` is the node that has requested it.
     Lead {
         action: Action,
         sender: Arc<Contact>,
@@ -93,6 +94,7 @@ pub(crate) struct Mailbox {
 struct State {
     messages: Vec<(Envelope, Reservation)>,
     tasks: VecDeque<(Task, Reply)>,
+    /// Whether the `DurableNode` has called its waker since the last `wait` returned.
     is_woken: bool,
     /// `Ok` after a requested stop, and otherwise the cause of the stop.
     exit_result: Option<Result<()>>,
@@ -121,8 +123,10 @@ impl Mailbox {
         self.signal.notify_one();
     }
 
-    /// Waits for any input or until `deadline`, and returns the messages. Returns `None` once the
-    /// mailbox is closed.
+    /// Waits for any input or until `deadline`, and takes the queued messages. Tasks stay queued
+    /// for `pop_task`. Returns `None` once the mailbox is closed.
+    ///
+    /// The thread counts as busy from the return of this call until its next call.
     pub(crate) fn wait(&self, deadline: Instant) -> Option<Vec<(Envelope, Reservation)>> {
         let is_idle = |state: &mut State| {
             state.messages.is_empty()
@@ -143,7 +147,7 @@ impl Mailbox {
         Some(std::mem::take(&mut state.messages))
     }
 
-    /// Returns the oldest task whose caller still waits.
+    /// Takes the oldest task whose caller still waits, and discards the tasks before it.
     pub(crate) fn pop_task(&self) -> Option<(Task, Reply)> {
         loop {
             let (task, reply) = self.state.lock().tasks.pop_front()?;
@@ -153,12 +157,14 @@ impl Mailbox {
         }
     }
 
+    /// Returns how long the thread has been in its current step, or zero while it waits for input.
     pub(crate) fn busy_time(&self) -> Duration {
         let since = self.state.lock().busy_since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Ends the thread and the queued tasks. The first call decides the exit result.
+    /// Tells the thread to end, drops the queued messages and fails the queued tasks. The first
+    /// call decides the exit result.
     pub(crate) fn close(&self, exit_result: Result<()>) {
         let mut state = self.state.lock();
         state.exit_result.get_or_insert(exit_result);

@@ -61,7 +61,8 @@ pub enum SupplyError {
 }
 
 impl SupplyError {
-    /// Returns whether the node may still supply other entries.
+    /// Returns whether the node may still supply other entries. That is the case if it only lacks
+    /// the requested entries, has corrupt copies of them, or cannot prove that they match our log.
     fn may_have_others(&self) -> bool {
         match self {
             SupplyError::Client { cause, .. } => matches!(
@@ -131,7 +132,8 @@ impl Supplier<'_> {
 /// for each failure. Checks that the entries belong to the log of the store, and the nodes to the
 /// cluster `cluster_id` if it is known.
 ///
-/// No quorum and no leader are needed. Each node has 30 s for all of its responses.
+/// No quorum and no leader are needed. Each node has 30 s for all of its responses. After more than
+/// 256 MiB, the call reports the current range as missing and skips the remaining ranges.
 pub async fn fetch_entries(
     addresses: &[String],
     tls: Option<&Tls>,
@@ -146,19 +148,22 @@ pub async fn fetch_entries(
     });
     let mut suppliers: Vec<_> = suppliers.collect();
     let mut fetched = FetchedEntries::default();
-    let mut bytes = 0;
+    let mut fetched_bytes = 0;
 
     for mut corrupt in corrupt {
         // Ask the first node until it fails, and then move it to the end, or drop it if it is of no
         // further use. Give up this range once all nodes have failed in a row.
         let mut failures = 0;
-        while !corrupt.indexes.is_empty() && failures < suppliers.len() && bytes <= BYTES_MAX {
+        while !corrupt.indexes.is_empty()
+            && failures < suppliers.len()
+            && fetched_bytes <= BYTES_MAX
+        {
             let Some(supplier) = suppliers.first_mut() else {
                 break;
             };
             let error = match supplier.fetch(tls, cluster_id, &mut corrupt).await {
                 Ok(entries) => {
-                    bytes += entries.records.iter().map(Vec::len).sum::<usize>();
+                    fetched_bytes += entries.records.iter().map(Vec::len).sum::<usize>();
                     fetched.nodes.insert(supplier.address.to_owned());
                     fetched.entries.push(entries);
                     failures = 0;
@@ -176,7 +181,7 @@ pub async fn fetch_entries(
             }
         }
 
-        if bytes > BYTES_MAX {
+        if fetched_bytes > BYTES_MAX {
             on_error(&SupplyError::TooLarge);
             fetched.missing.push(corrupt.indexes.start);
             break;

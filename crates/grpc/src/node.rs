@@ -29,7 +29,7 @@ use crate::worker::Mode;
 
 /// The handle of a member of a cluster. Clones are cheap, and share the node.
 ///
-/// Each request waits for a leader and repeats its attempts without an effect, until its
+/// Each request waits for a leader and retries the attempts that have had no effect, until its
 /// [timeout](Self::with_timeout). Besides its own errors, it can end with these:
 /// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`], [`ErrorKind::Removed`]: it has had no
 ///   effect.
@@ -184,6 +184,7 @@ impl<M: Machine> Node<M> {
             .await
     }
 
+    /// Runs `query` with the machine and the store on the node's thread, and returns its result.
     async fn query_store<T: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -249,7 +250,7 @@ impl<M> Node<M> {
                 return Err(shared.mailbox.stopped_error());
             }
 
-            // A hanging thread publishes nothing, but its wait grows.
+            // Also check once per tick: a hanging thread publishes nothing, but `disk_wait` grows.
             let _ = tokio::time::timeout(shared.options.tick, views.changed()).await;
         }
     }
@@ -372,7 +373,7 @@ impl<M> Node<M> {
     pub async fn stop(&self) -> Result<()> {
         self.shared().stop(Ok(()));
         match tokio::time::timeout_at(self.call().deadline, self.stopped()).await {
-            Ok(end) => end,
+            Ok(exit_result) => exit_result,
             Err(_) => Err(Error::unknown(
                 "the node has not closed its store in time; check its disk",
             )),

@@ -62,6 +62,7 @@ impl Options {
             timeout: DEFAULT_TIMEOUT,
             preprocessor: None,
             store: StoreOptions::default(),
+            // The cluster and the id are placeholders, which the node's start replaces.
             node: NodeConfig::new("", 1),
         }
     }
@@ -196,7 +197,9 @@ impl Options {
                 self.tick
             )));
         }
-        if self.node.envelope_bytes_max > NodeConfig::new("", 1).envelope_bytes_max {
+
+        let default_config = NodeConfig::new("", 1);
+        if self.node.envelope_bytes_max > default_config.envelope_bytes_max {
             return Err(Error::invalid(
                 "envelope_bytes_max exceeds the limit of gRPC; keep the default",
             ));
@@ -209,7 +212,7 @@ impl Options {
 
     /// Returns the node's number from the options or from its certificate, which must agree.
     fn checked_number(&self) -> Result<Option<u64>> {
-        let text = match (self.number, self.tls.as_ref().map(Tls::party)) {
+        let error_text = match (self.number, self.tls.as_ref().map(Tls::party)) {
             (Some(0), _) => "the node's number is 0; numbers start at 1".to_owned(),
             (_, Some(Party::Client)) => {
                 "the certificate belongs to a client; pass that of a node".to_owned()
@@ -220,7 +223,7 @@ impl Options {
             (_, Some(Party::Node(certified))) => return Ok(Some(certified)),
             (number, None) => return Ok(number),
         };
-        Err(Error::invalid(text))
+        Err(Error::invalid(error_text))
     }
 
     /// Returns whether the node refuses all addresses beyond loopback.

@@ -11,7 +11,7 @@ impl<M: StateMachine<Output: Output + Send> + Send + 'static> Machine for M {}
 /// The output of a state machine, which the leader can send to the node that has proposed the
 /// command. Its size is not limited.
 ///
-/// Each output takes this way, also on the leader, so a test with one node tries the encoding.
+/// Each output is encoded and decoded, even on the leader, so a test with one node covers both.
 /// During an upgrade, another version of the application may decode it.
 pub trait Output: Sized {
     /// Encodes the output.

@@ -21,6 +21,8 @@ use crate::shared::Shared;
 
 pub(crate) use self::admin::TIMEOUT_KEY;
 
+/// Returns both services. The limit on uploads covers only the service for administration, because
+/// nodes limit their own calls.
 pub(crate) fn routes(shared: &Arc<Shared>) -> Routes {
     let peer = PeerServer::new(PeerService::new(shared));
     let admin = AdminServer::new(AdminService::new(shared));

@@ -50,6 +50,7 @@ pub(crate) struct View {
     pub raft: Option<raft_rocks::node::Status>,
     /// The Raft id of the leader. It can be newer than that in `raft` while the thread hangs.
     pub leader: Option<u64>,
+    /// The term in which this node leads, once it has applied all commands of earlier terms.
     pub leading_term: Option<u64>,
     pub configuration: Arc<ConfState>,
     pub table: Arc<MemberTable>,
@@ -60,9 +61,10 @@ impl View {
     /// Returns whether this node leads, and knows that `id` was a member and has left. The answer
     /// of a deposed leader is right too, because a Raft id is never assigned again.
     pub(crate) fn proves_removal(&self, id: u64) -> bool {
+        let was_assigned = id < self.table.next_id;
         self.leading_term.is_some()
             && !is_joint(&self.configuration)
-            && id < self.table.next_id
+            && was_assigned
             && !contains(&self.configuration, id)
     }
 }
@@ -80,7 +82,7 @@ pub(crate) struct Budgets {
 /// The connection for forwarded requests.
 pub(crate) struct LeaderChannel {
     pub leader: Contact,
-    /// The renewals of the certificates before the channel was created.
+    /// How often the certificates had been renewed when the channel was created.
     pub renewals: u64,
     pub channel: Channel,
 }
@@ -88,9 +90,9 @@ pub(crate) struct LeaderChannel {
 /// Invariant: the thread holds none of these locks while it calls the store or the machine.
 pub(crate) struct Shared {
     pub options: Options,
-    /// The runtime of the start. That of a caller may pause or end while the node runs.
+    /// The runtime that has started the node. A caller's runtime may pause or end before the node.
     pub runtime: Handle,
-    /// A random id of this start.
+    /// A random id of this start, by which the node recognises its own probes.
     pub instance: String,
     pub store_id: Vec<u8>,
     /// Set once the node runs as a member.
@@ -170,7 +172,8 @@ impl Shared {
         });
     }
 
-    /// Directs requests to a leader whose election the hanging thread has missed.
+    /// Directs requests to the leader `id`, whose election the hanging thread has missed. Does
+    /// nothing unless `term` is higher than the last term that the thread has published.
     pub(crate) fn learn_leader(&self, id: u64, term: u64) {
         self.view.send_if_modified(|view| {
             let is_newer = view.raft.as_ref().is_some_and(|raft| raft.term < term);
@@ -185,7 +188,8 @@ impl Shared {
         });
     }
 
-    /// The caller holds the view's lock, so that a status is never older than a request's leader.
+    /// Sets `self.leader`, and wakes its watchers if it has changed. The caller must hold the
+    /// view's lock, so that a status never names an older leader than the one that requests use.
     fn announce_leader(&self, id: Option<u64>) {
         self.leader
             .send_if_modified(|leader| std::mem::replace(leader, id) != id);
@@ -222,7 +226,7 @@ impl Shared {
         Error::unavailable(format!("the node at {} {reason}", self.options.address))
     }
 
-    /// Fails unless the node is running, and has no cluster yet.
+    /// Fails if the node already has a cluster, or has stopped.
     pub(crate) fn check_is_empty(&self) -> Result<()> {
         match self.phase() {
             Phase::Empty if self.identity.get().is_none() => Ok(()),
@@ -295,6 +299,7 @@ impl Shared {
         }
     }
 
+    /// Returns the status of the member with the Raft id `id`, or `None` if its address is unknown.
     fn member(&self, view: &View, id: u64) -> Option<Member> {
         let contact = self.address_book.lock().contact(id)?;
         let configuration = &view.configuration;
@@ -322,7 +327,7 @@ impl Shared {
             return Duration::ZERO;
         }
 
-        // The first tick can come right after the write has begun.
+        // Do not count the first tick, which can come right after the write has begun.
         let ticks = view
             .raft
             .as_ref()

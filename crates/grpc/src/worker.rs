@@ -39,7 +39,8 @@ pub(crate) struct Worker<M: Machine> {
 }
 
 impl<M: Machine> Worker<M> {
-    /// Opens the store, and starts its node unless that has to wait. Blocks on the disk.
+    /// Opens the store, and restarts or recovers its node. A node that is empty, or whose new
+    /// address needs a confirmation, starts later in `run`. Blocks on the disk.
     pub(crate) fn open(dir: &Path, machine: M, options: Options, mode: Mode) -> Result<Self> {
         let store_options = store_options(&options, &machine);
 
@@ -48,11 +49,11 @@ impl<M: Machine> Worker<M> {
             Mode::Normal => RaftMachineStorage::open_or_create(dir, store_options),
             Mode::Recover => RaftMachineStorage::open(dir, store_options),
         };
-        let storage = storage.map_err(|error| with_remedy(error.into()))?;
+        let storage = storage.map_err(|error| with_corruption_advice(error.into()))?;
         let shared = Arc::new(Shared::new(options, &storage)?);
 
         let opened = match mode {
-            Mode::Normal => start::resume(&shared, machine).map_err(with_remedy)?,
+            Mode::Normal => start::resume(&shared, machine).map_err(with_corruption_advice)?,
             Mode::Recover => Opened::Running(start::recover(&shared, machine)?),
         };
         Ok(Worker { shared, opened })
@@ -87,7 +88,8 @@ impl<M: Machine> Worker<M> {
     }
 }
 
-/// Adds the machine's families, and a scrub that runs on request unless there is a regular one.
+/// Returns the configured store options with the machine's column families added. If scrubbing is
+/// off and corruption stops the store, it also enables scrubs on demand.
 fn store_options(options: &Options, machine: &impl Machine) -> StoreOptions {
     let mut store = options.store.clone();
     for family in machine.row_families().unwrap_or_default() {
@@ -96,7 +98,8 @@ fn store_options(options: &Options, machine: &impl Machine) -> StoreOptions {
         }
     }
 
-    // An application that continues after corruption has to choose its scrub, or the open fails.
+    // An application that continues after corruption must choose the scrub policy itself. The store
+    // refuses to open if that application leaves it off.
     if store.corruption_policy == CorruptionPolicy::Stop && store.scrub == ScrubPolicy::Off {
         store.scrub = ScrubPolicy::OnDemand;
     }
@@ -143,13 +146,15 @@ fn close_store(shared: &Shared) -> Result<()> {
     drop(storage);
 
     match store.close() {
-        // The writes are synced, and the application's last reader will close the store.
+        // This kind means that other handles of the store exist. The writes are synced, and the
+        // store closes when the application drops its last handle or reader.
         Err(error) if error.kind() == raft_rocks::ErrorKind::InvalidInput => Ok(()),
         result => Ok(result?),
     }
 }
 
-fn with_remedy(error: Error) -> Error {
+/// Adds the remedy to an error that reports corruption, and returns other errors unchanged.
+fn with_corruption_advice(error: Error) -> Error {
     if error.kind() != ErrorKind::Corruption {
         return error;
     }
@@ -159,7 +164,7 @@ fn with_remedy(error: Error) -> Error {
 /// Says how a node that has stopped by itself can run again.
 fn with_restart_advice(error: Error) -> Error {
     if error.kind() == ErrorKind::Corruption {
-        return with_remedy(error);
+        return with_corruption_advice(error);
     }
     error.with_advice("keep the directory, from which the node can restart once the cause is gone")
 }

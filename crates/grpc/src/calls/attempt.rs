@@ -4,7 +4,7 @@
 //! 1. An attempt ends at its deadline and at the node's stop, whatever the thread or the leader
 //!    does.
 //! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
-//! 3. An attempt keeps its reservation while it takes memory, also after its caller has given up.
+//! 3. An attempt keeps its share of the memory budget until it ends, even if its caller gives up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,8 @@ impl Call {
         }
     }
 
-    /// Waits for a step that can have its effect even if the wait is cut short.
+    /// Waits like `wait`, but for a step that can have its effect even if the wait is cut short. A
+    /// timeout or a stop therefore fails with `OutcomeUnknown`.
     pub(crate) async fn wait_for_effect<T>(
         &self,
         awaited: &str,
@@ -64,7 +65,7 @@ impl Call {
         result.map_err(|error| error.with_kind(ErrorKind::OutcomeUnknown))
     }
 
-    /// Runs a task on this node's thread.
+    /// Queues a task for this node's thread, and waits for its encoded output.
     pub(crate) async fn on_thread(&self, task: Task) -> Result<Vec<u8>> {
         let action = match &task {
             Task::Lead { action, .. } => Some(action),
@@ -86,6 +87,7 @@ impl Call {
             .await?
         {
             Ok(result) => result,
+            // The thread has dropped the task without a response, and may have started it before.
             Err(_) => Err(self
                 .shared
                 .mailbox
@@ -94,7 +96,7 @@ impl Call {
         }
     }
 
-    /// Runs an action if this node leads, and otherwise names the leader.
+    /// Runs an action if this node leads. Otherwise the error names the leader, if one is known.
     pub(crate) async fn if_leading(&self, action: Action) -> Result<Vec<u8>> {
         let sender = Arc::clone(&self.shared.identity()?.contact);
         if *self.shared.leader.borrow() != Some(sender.id) {
@@ -115,8 +117,9 @@ impl Call {
         let leader = self.shared.leader_contact().ok_or_else(no_leader)?;
         let header = identity.header_to(leader.id);
 
-        // The call outlasts a caller that gives up, because its end would reset its stream. After
-        // 20 resets of unread streams, h2 0.4 closes the connection, and with it all other calls.
+        // Forward in a separate task with a later deadline, so that the gRPC call outlasts a caller
+        // that gives up. Dropping the call would reset its stream. After 20 resets of unread
+        // streams, h2 0.4 closes the connection, and with it all other calls.
         let call = Call {
             deadline: self.deadline + DEFAULT_TIMEOUT,
             ..self.clone()
@@ -179,12 +182,12 @@ impl Call {
     /// Waits until `leader` has not led for an election timeout, and returns the error for a call
     /// that it has left unanswered. A former leader can still respond during that time.
     async fn wait_for_loss_of(&self, leader: &Contact) -> Error {
-        let mut ids = self.shared.leader.subscribe();
+        let mut leader_id = self.shared.leader.subscribe();
         loop {
-            let _ = ids.wait_for(|id| *id != Some(leader.id)).await;
+            let _ = leader_id.wait_for(|id| *id != Some(leader.id)).await;
             sleep(self.shared.options.election_timeout()).await;
 
-            if *ids.borrow() != Some(leader.id) {
+            if *leader_id.borrow() != Some(leader.id) {
                 return Error::unknown(format!(
                     "node {} has lost the lead without a response",
                     leader.number
@@ -216,8 +219,10 @@ impl Call {
         Ok(channel)
     }
 
-    /// Waits until the memory budget has capacity for an attempt. Commands have a budget of their
-    /// own; `action` is `None` for local tasks, such as queries.
+    /// Reserves memory for `action` plus `overhead_bytes`, and waits until the budget has capacity.
+    /// Fails once the node has stopped or the deadline has passed.
+    ///
+    /// Commands have a budget of their own. `action` is `None` for local tasks, such as queries.
     async fn reserve(&self, action: Option<&Action>, overhead_bytes: usize) -> Result<Reservation> {
         let budget = match action {
             Some(Action::Propose(_)) => &self.shared.budgets.commands,

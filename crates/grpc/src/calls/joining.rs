@@ -22,7 +22,7 @@ use crate::shared::already_in_cluster;
 use crate::status::Phase;
 
 /// A cluster that the seeds have named.
-struct Found {
+struct FoundCluster {
     cluster: String,
     leader: Contact,
 }
@@ -34,7 +34,7 @@ pub(super) async fn try_init(call: &Call) -> Result<()> {
     shared.check_is_empty()?;
 
     let invitation = shared.invitation.lock().clone();
-    let mut silent_seed = None;
+    let mut probe_error = None;
     for (address, response) in probe_seeds(call, invitation.as_ref()).await? {
         match response {
             Ok(response) if response.cluster.is_empty() => {}
@@ -43,10 +43,10 @@ pub(super) async fn try_init(call: &Call) -> Result<()> {
                     already_in_cluster(&address).with_advice("this node joins it by itself")
                 );
             }
-            Err(error) => silent_seed = Some(error),
+            Err(error) => probe_error = Some(error),
         }
     }
-    if let Some(error) = silent_seed {
+    if let Some(error) = probe_error {
         return Err(Error::unavailable(format!(
             "a seed may have a cluster: {error}; start all seeds before init"
         )));
@@ -55,7 +55,7 @@ pub(super) async fn try_init(call: &Call) -> Result<()> {
     start(call, Start::Init, guard).await
 }
 
-/// Lets a node run that has started at a new address, and waits for its operator.
+/// Starts a node that has a new address and has been waiting for its operator's confirmation.
 pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
     let guard = lock_first_start(call).await?;
     match call.shared.phase() {
@@ -67,14 +67,16 @@ pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
     }
 }
 
-/// Asks the seeds for a leader, and that leader for an id.
+/// Finds the leader through the seeds, asks it to add this node, and starts the node with the Raft
+/// id that the leader has assigned.
 pub(super) async fn try_join(call: &Call) -> Result<()> {
     let shared = &call.shared;
 
     // Use one copy throughout. If the invitation were withdrawn meanwhile, the node would otherwise
     // join the inviter's cluster without the invited number and role.
     let invitation = shared.invitation.lock().clone();
-    let Found { cluster, leader } = find_cluster(probe_seeds(call, invitation.as_ref()).await?)?;
+    let FoundCluster { cluster, leader } =
+        find_cluster(probe_seeds(call, invitation.as_ref()).await?)?;
 
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
@@ -120,10 +122,11 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     start(call, Start::Join { cluster, record }, guard).await
 }
 
-/// Joins the inviter's cluster, and returns this node's contact in it.
+/// Joins the inviter's cluster, and returns this node's contact in it. Also succeeds if the node
+/// already belongs to that cluster.
 ///
-/// Unless the cluster refuses the node, the invitation stays a seed, so that a join whose response
-/// was lost is completed without the inviter.
+/// Unless the join is refused, the node keeps the invitation and its seeds. The background task can
+/// then complete a join whose response was lost, without the inviter.
 pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Result<Contact> {
     let shared = &call.shared;
     let check_number = |own: Option<u64>| match own {
@@ -144,7 +147,7 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
         shared.check_is_empty()?;
         *shared.invitation.lock() = Some(invitation.clone());
         match try_join(call).await {
-            // The node's own attempt may have come first.
+            // The node has joined, through this attempt or through that of the background task.
             _ if shared.identity.get().is_some() => {}
             // The node keeps the invitation, and may still join in the background.
             Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
@@ -181,8 +184,9 @@ async fn probe_seeds(call: &Call, invitation: Option<&Invitation>) -> Result<Vec
     Ok(responses)
 }
 
-/// Returns the one cluster of the seeds, or an error that says what the node waits for.
-fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
+/// Returns the cluster and the leader that the seeds name. Fails if they name no cluster, several
+/// clusters or no leader, with a text that says what the node waits for.
+fn find_cluster(responses: Vec<Probed>) -> Result<FoundCluster> {
     let have_all_answered = responses.iter().all(|(_, response)| response.is_ok());
 
     let mut members = Vec::new();
@@ -216,7 +220,7 @@ fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
         .iter()
         .find_map(|(_, response)| response.leader.clone())
     {
-        Some(leader) => Ok(Found {
+        Some(leader) => Ok(FoundCluster {
             cluster: first.cluster.clone(),
             leader,
         }),
@@ -226,6 +230,7 @@ fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
     }
 }
 
+/// Waits until no other attempt to start the node is running, and excludes further attempts.
 async fn lock_first_start(call: &Call) -> Result<OwnedMutexGuard<()>> {
     call.wait(
         "an earlier start",
@@ -234,6 +239,8 @@ async fn lock_first_start(call: &Call) -> Result<OwnedMutexGuard<()>> {
     .await
 }
 
+/// Starts the node on its thread. The task owns the guard from `lock_first_start`, so that the lock
+/// stays held even if the caller gives up.
 async fn start(call: &Call, start: Start, _guard: OwnedMutexGuard<()>) -> Result<()> {
     call.on_thread(Task::Start { start, _guard })
         .await

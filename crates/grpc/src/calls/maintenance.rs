@@ -1,9 +1,10 @@
 //! The background task of a node.
 //!
 //! An empty node tries to join. A member with a leader publishes its address and metadata. A member
-//! without one asks the others, because they may have moved, lack its address, or have removed it.
-//! A sole member asks too, to report the seeds that will never join it. So does a member whose
-//! thread hangs, so that it can forward commands to a leader that was elected meanwhile.
+//! probes its seeds and the other members in these cases:
+//! - It knows no leader. The others may have moved, lack its address, or have removed it.
+//! - It is the only member. It warns of seeds that have another cluster, and so will never join it.
+//! - Its thread hangs. It can then forward commands to a leader that was elected meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,10 +54,11 @@ impl Backoff {
     }
 }
 
-/// Runs until the node learns of its removal, and returns that error.
+/// Tries to join, or maintains the membership, once per round. Logs the failures, and runs until
+/// the node learns of its removal or replacement. Returns that error.
 pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
-    let waits = RateLimitedLog::new(WARNING_INTERVAL);
-    let refusals = RateLimitedLog::new(WARNING_INTERVAL);
+    let unavailable_log = RateLimitedLog::new(WARNING_INTERVAL);
+    let refusal_log = RateLimitedLog::new(WARNING_INTERVAL);
     let mut backoff = Backoff::default();
 
     loop {
@@ -70,21 +72,23 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
         if let Err(error) = result.map_err(Error::without_effect) {
             let warning = || format!("the node at {} waits: {error}", shared.options.address);
             match error.kind() {
-                // A node without a number of its own was only invited under a removed one, and
-                // keeps waiting.
+                // Only a node with a number can have been removed. An empty node without one gets
+                // this error if it was invited under a removed member's number, and keeps waiting.
                 ErrorKind::Removed if shared.status().number.is_some() => return error,
                 ErrorKind::Replaced => return error,
                 // The node has got a cluster, or has stopped, during this round.
                 ErrorKind::AlreadyExists | ErrorKind::Stopped => {}
-                ErrorKind::Unavailable => waits.warn(warning),
-                _ => refusals.warn(warning),
+                ErrorKind::Unavailable => unavailable_log.warn(warning),
+                _ => refusal_log.warn(warning),
             }
         }
         sleep(shared.options.tick * TICKS_PER_ROUND).await;
     }
 }
 
-/// Does one round of a member's work, as the module describes it.
+/// Does one round of a member's work: publishes its address and metadata through the leader. Probes
+/// the other nodes if it has no leader, no working thread or no row in the table, or if it is the
+/// only member.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
@@ -112,7 +116,7 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
     Ok(())
 }
 
-/// Lets the leader store this node's address and metadata, unless its row has them.
+/// Asks the leader to store this node's address and metadata, unless `row` already has them.
 async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()> {
     let metadata = call
         .shared
@@ -130,8 +134,10 @@ async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()
     call.on_leader(Action::Edit(edit)).await.map(drop)
 }
 
-/// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal, or if
-/// one of them has another cluster.
+/// Probes the seeds and the members, and exchanges addresses with them. While this node's thread
+/// hangs, it also adopts a newer leader from the responses.
+///
+/// Fails if a leader reports this node's removal or replacement, or if a node has another cluster.
 async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
     let members = shared.address_book.lock().contacts();
 

@@ -1,4 +1,4 @@
-//! The question to other nodes about their cluster and its leader.
+//! Probes, which ask other nodes for their cluster and its leader.
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -12,8 +12,11 @@ use crate::shared::{ANY_RECEIVER, Shared};
 /// The address of a probed node, and its response.
 pub(super) type Probed = (String, Result<ProbeResponse>);
 
-/// Probes seeds and members at the same time. Only the members take note of this node's address,
-/// because the seeds of a copied directory may be those of its original.
+/// Starts a concurrent probe of each seed and member, except those at this node's own address.
+///
+/// A probe of a member names the receiver's Raft id, which makes the receiver record this node's
+/// address. A probe of a seed does not: this node may run on a copied directory with the seeds of
+/// the original, whose address must not be replaced.
 pub(super) fn probe_all(shared: &Shared, seeds: &[String], members: &[Contact]) -> JoinSet<Probed> {
     let seeds = seeds.iter().map(|address| (address, None));
     let members = members.iter().map(|member| (&member.address, Some(member)));

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_rocks::raft::INVALID_ID;
 use tokio::time::{Instant, sleep};
 
 use super::attempt::Call;
@@ -86,7 +87,8 @@ impl Call {
             .await
     }
 
-    /// Checks the size here, because gRPC would refuse a large command without a clear outcome.
+    /// Wraps a command in an action, unless it is empty or too large. The size is checked here,
+    /// because gRPC would refuse a large command without a clear outcome.
     fn proposal(&self, command: Bytes) -> Result<Action> {
         check_command_len(command.len(), self.shared.options.node.command_bytes_max())?;
         Ok(Action::Propose(command))
@@ -124,10 +126,11 @@ impl Call {
         )
     }
 
-    /// Passes the lead to the best successor, if this node has it.
+    /// Transfers leadership to the best successor. Does nothing unless this node leads.
     pub(crate) async fn hand_over(&self) -> Result<()> {
         let attempt = || async {
-            if self.shared.identity.get().is_none() {
+            let is_member = self.shared.identity.get().is_some();
+            if !is_member {
                 return Ok(());
             }
 
@@ -142,6 +145,7 @@ impl Call {
         self.retry(Effect::Idempotent, attempt).await
     }
 
+    /// Asks the leader to transfer leadership to the member `number`, until that member leads.
     pub(crate) async fn hand_over_to(&self, number: u64) -> Result<()> {
         check_number(number)?;
 
@@ -172,8 +176,9 @@ impl Call {
             self.wait_for_view("the join", |view| contains(&view.configuration, joined.id))
                 .await?;
         } else {
-            // Request the vote, because the node may have joined as a learner earlier. The join has
-            // had its effect, so no later error may tell the caller that nothing has happened.
+            // Request the promotion, because the node may have joined as a learner earlier. The
+            // join has had its effect, and every kind of error but `OutcomeUnknown` would tell the
+            // caller that nothing has happened.
             let promoted = self.promote(joined.number).await;
             promoted.map_err(|error| error.with_kind(ErrorKind::OutcomeUnknown))?;
         }
@@ -211,11 +216,14 @@ impl Call {
         }
     }
 
-    /// Requests a vote for a member, and waits until it votes. During a replacement, the call waits
-    /// for the new store.
+    /// Asks the leader to make a member a voter, and waits until the change is complete. If a new
+    /// store is replacing the member, the call waits until that store is a voter.
     pub(crate) async fn promote(&self, number: u64) -> Result<()> {
         let table = self.edit(EditKind::Promote(number)).await?;
-        let newest_id = table.with_number(number).last().map_or(0, |row| row.id);
+        let newest_id = table
+            .with_number(number)
+            .last()
+            .map_or(INVALID_ID, |row| row.id);
 
         let is_voter = |view: &View| {
             view.configuration.voters.contains(&newest_id) && !is_joint(&view.configuration)
@@ -284,13 +292,15 @@ impl Call {
         MemberTable::from_bytes(&table)
     }
 
+    /// Waits until this node's view meets `condition`. A timeout or a stop is an unknown outcome.
     async fn wait_for_view(&self, awaited: &str, condition: impl Fn(&View) -> bool) -> Result<()> {
         let mut views = self.shared.view.subscribe();
         self.wait_for_effect(awaited, async { drop(views.wait_for(condition).await) })
             .await
     }
 
-    /// Makes attempts until one succeeds, must not be retried, or the deadline is near.
+    /// Makes attempts until one succeeds, must not be retried, or the deadline is near. Fails with
+    /// the last error, whose kind becomes `OutcomeUnknown` if any attempt may have had an effect.
     async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         effect: Effect,

@@ -17,6 +17,7 @@ use crate::generated::peer::{Contact, MemberRow, MemberTable};
 #[derive(Default)]
 pub(crate) struct AddressBook {
     table: Arc<MemberTable>,
+    /// The contacts that nodes have reported and that the table lacks so far, by Raft id.
     announced: BTreeMap<u64, Contact>,
 }
 
@@ -96,7 +97,7 @@ impl AddressBook {
         Ok(())
     }
 
-    /// Uses a contact from now on, unless it is outdated.
+    /// Uses a contact from now on, or ignores it if `check` refuses it.
     pub(crate) fn learn(&mut self, contact: &Contact) {
         let _ = self.accept(contact);
     }

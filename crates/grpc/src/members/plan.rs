@@ -42,7 +42,7 @@ pub(crate) fn next_change(
             && configuration.learners.contains(&row.id)
             && liveness.caught_up.contains(&row.id)
     };
-    let removal = |row: &MemberRow| {
+    let removal_of = |row: &MemberRow| {
         let mut table = table.clone();
         table.remove(row.id);
         Change::to(table, configuration)
@@ -55,14 +55,16 @@ pub(crate) fn next_change(
             .find(|other| other.id < row.id);
         let mut change = match predecessor {
             None if is_promotable(row) => Change::to(table.clone(), configuration),
+            // Complete the replacement.
             Some(old)
                 if liveness.dead.contains(&old.id) && liveness.caught_up.contains(&row.id) =>
             {
-                removal(old)
+                removal_of(old)
             }
-            // The member has returned, or its number was given to another node by mistake.
+            // Abandon the replacement: the old member has returned, or its number was given to
+            // another node by mistake.
             Some(old) if liveness.live.contains(&old.id) && liveness.dead.contains(&row.id) => {
-                removal(row)
+                removal_of(row)
             }
             _ => continue,
         };
@@ -76,7 +78,8 @@ pub(crate) fn next_change(
     pruning(table, configuration)
 }
 
-/// Returns the change that deletes the removed rows whose ids have left the configuration.
+/// Returns the change that deletes each row that is marked as removed and whose id has left the
+/// configuration. Returns `None` if the table has no such row.
 fn pruning(table: &MemberTable, configuration: &ConfState) -> Option<Change> {
     let mut pruned = table.clone();
     pruned

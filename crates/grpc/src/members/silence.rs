@@ -31,6 +31,7 @@ impl Silence {
         self.term = term;
     }
 
+    /// Returns whether `id` has been silent in `term` for so long that it may be replaced.
     pub(crate) fn is_dead(&self, term: u64, id: u64) -> bool {
         self.ticks(term, id) >= self.dead_ticks
     }

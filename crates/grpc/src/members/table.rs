@@ -8,7 +8,7 @@
 //! 1. No Raft id is assigned twice, so a store that has lost its votes never votes again.
 //! 2. A row stays until its id has left the configuration, also a joint one. The cluster may need
 //!    the member's vote until then.
-//! 3. Apart from removed rows, a number has at most two: a member, and its replacement.
+//! 3. Apart from removed rows, a number has at most two rows: a member, and its replacement.
 //! 4. A retired number gets no further row, because its certificate cannot be revoked.
 
 use std::collections::BTreeSet;
@@ -65,12 +65,13 @@ impl MemberTable {
         self.rows.iter().filter(|row| !row.is_removed())
     }
 
-    /// Returns the member with this number, and then its replacement.
+    /// Returns the row of the member with this number, and then that of its replacement, if any.
     pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &MemberRow> {
         self.members().filter(move |row| row.number == number)
     }
 
-    /// Returns the member with this number, for a request that names it.
+    /// Returns the member with this number, or fails if there is none. During a replacement, it
+    /// returns the older of the two rows.
     pub(crate) fn member(&self, number: u64) -> Result<&MemberRow> {
         let member = self.with_number(number).next();
         member
@@ -90,7 +91,9 @@ impl MemberTable {
         Ok(())
     }
 
-    /// Returns the table after an edit that `sender` has requested.
+    /// Returns the table after an edit that `sender` has requested. Fails if the edit names a
+    /// number without a member, or if a join or metadata is refused. `voters` are the Raft ids of
+    /// the current voters.
     pub(crate) fn edited(
         &self,
         edit: EditKind,
@@ -191,7 +194,8 @@ impl MemberTable {
         self.check_not_retired(number)?;
         self.check_address_is_free(&joiner.address, number)?;
 
-        // A voter's store has data, so an empty store with its id is an old copy that lacks votes.
+        // Only empty stores join, and a voter's store is not empty. A joiner with the store id of a
+        // voter is therefore an old copy of that store, which lacks its votes.
         if let Some(row) = self
             .with_number(number)
             .find(|row| row.store_id == join.store_id)
@@ -256,6 +260,7 @@ impl MemberTable {
         number
     }
 
+    /// Fails if a member with another number than `number` has this address.
     fn check_address_is_free(&self, address: &str, number: u64) -> Result<()> {
         match self
             .members()

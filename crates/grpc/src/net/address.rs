@@ -16,6 +16,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
+    /// Parses `HOST:PORT`. Refuses the prefix `user@`, which the authority of a URI could have.
     pub(crate) fn parse(text: &str) -> Result<Address> {
         if text.len() <= LEN_MAX
             && !text.contains('@')
@@ -32,7 +33,8 @@ impl Address {
         )))
     }
 
-    /// Resolves no name, because its result could change after the check.
+    /// Returns whether the host is `localhost` or a loopback IP address. Other names are not
+    /// resolved, because the result could change after the check.
     pub(crate) fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }

@@ -7,7 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The bytes that each item counts in addition to its data, so that tiny items are bounded too.
 const ITEM_OVERHEAD_BYTES: usize = 512;
 
-/// A number of bytes that items share. An item that exceeds the whole budget gets it alone.
+/// A number of bytes that items share. An item that is larger than the budget reserves all of it,
+/// so it is admitted only while no other item has a reservation.
 #[derive(Debug)]
 pub(crate) struct Budget {
     free: Arc<Semaphore>,
@@ -45,11 +46,13 @@ impl Budget {
         })
     }
 
-    /// Waits until all earlier items have ended, and holds back the later ones.
+    /// Reserves the whole budget: waits until all earlier reservations are dropped, and blocks
+    /// later reservations until the result is dropped.
     pub(crate) async fn reserve_all(&self) -> Reservation {
         self.reserve(usize::MAX).await
     }
 
+    /// Returns the bytes that an item of `len` bytes reserves, which are at most the whole budget.
     fn cost(&self, len: usize) -> u32 {
         let bytes = u32::try_from(len.saturating_add(ITEM_OVERHEAD_BYTES));
         bytes.unwrap_or(u32::MAX).min(self.bytes)

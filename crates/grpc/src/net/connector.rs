@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 /// Limits a TCP connection, and then the TLS handshake, but not the resolution of names.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection fails once the receiver's kernel has been silent for this long.
-const KEEP_ALIVE: Duration = Duration::from_secs(4);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval of HTTP/2 pings. It exceeds gRPC's minimum of 5 minutes, so that the delay of one
 /// ping does not make the next one seem early.
 const PING_INTERVAL: Duration = Duration::from_secs(330);
@@ -48,16 +48,16 @@ fn connector() -> HttpConnector {
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
 
-    // The idle time before the first probe and the wait after each probe add up to the limit. The
-    // kernel counts them in whole seconds.
-    let probe_interval = KEEP_ALIVE / (PROBES + 1);
+    // The idle time before the first probe and the wait after each probe add up to
+    // `SILENCE_TIMEOUT`. The kernel counts them in whole seconds.
+    let probe_interval = SILENCE_TIMEOUT / (PROBES + 1);
     connector.set_keepalive(Some(probe_interval));
     connector.set_keepalive_interval(Some(probe_interval));
     connector.set_keepalive_retries(Some(PROBES));
 
     // Without this, data in transit would be sent again for 15 minutes.
     #[cfg(target_os = "linux")]
-    connector.set_tcp_user_timeout(Some(KEEP_ALIVE));
+    connector.set_tcp_user_timeout(Some(SILENCE_TIMEOUT));
     connector
 }
 
@@ -66,8 +66,8 @@ fn with_pings(endpoint: Endpoint) -> Endpoint {
     let (interval, timeout) = if cfg!(target_os = "linux") {
         (PING_INTERVAL, PING_TIMEOUT)
     } else {
-        // Without TCP's user timeout, the pings have to enforce the limit.
-        (KEEP_ALIVE / 2, KEEP_ALIVE / 2)
+        // Without TCP's user timeout, the pings have to enforce `SILENCE_TIMEOUT`.
+        (SILENCE_TIMEOUT / 2, SILENCE_TIMEOUT / 2)
     };
     endpoint
         .http2_keep_alive_interval(interval)

@@ -33,7 +33,7 @@ pub(crate) struct LinkOptions {
     pub pause: Duration,
 }
 
-/// The way to one receiver.
+/// The queue and the stream of messages to one receiver.
 ///
 /// Invariant: the queued messages stay within the budget, including those of a failed stream.
 pub(crate) struct Link {
@@ -42,6 +42,7 @@ pub(crate) struct Link {
     stream: Option<Stream>,
 }
 
+/// The part of a link that its successive streams share.
 struct Route {
     options: Arc<LinkOptions>,
     header: Header,
@@ -74,7 +75,8 @@ impl Link {
         &self.route.receiver
     }
 
-    /// Queues or drops an envelope, without blocking. A dropped one is not encoded.
+    /// Queues an envelope without blocking, and opens a stream if there is none. Drops the envelope
+    /// before encoding it if the queue is full or the stream has failed.
     pub(crate) fn send(&mut self, envelope: &Envelope) {
         let stream = self
             .stream
@@ -101,7 +103,8 @@ impl Link {
 }
 
 impl Stream {
-    /// Spawns the task that connects, and sends the queued messages until the stream fails.
+    /// Spawns the task that connects, and sends the queued messages until the stream fails. The
+    /// task then pauses before it ends, which delays the link's next connection.
     fn open(route: Arc<Route>) -> Stream {
         let (queue, queued) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {

@@ -234,7 +234,8 @@ impl Tls {
     }
 }
 
-/// Parses the PEM texts, and builds the configuration of a server from them.
+/// Parses the PEM texts, and builds the configuration of a server and its verifier from them. If
+/// the authority does not accept `certificate`, that failure is only recorded in `verified`.
 fn load_credentials(
     authority: &str,
     certificate: &str,
@@ -314,8 +315,8 @@ fn party_in_certificate(certificate: &[u8]) -> Result<(String, Party), String> {
     Ok(first)
 }
 
-/// Returns the cluster and the party of a DNS name, or `None` for a foreign name and for the one
-/// that all nodes share.
+/// Parses `node-NUMBER.CLUSTER.DOMAIN` or `client.CLUSTER.DOMAIN` into the cluster and the party.
+/// Returns `None` for any other DNS name, including the name that all nodes share.
 fn party_in_name(name: &str) -> Option<(String, Party)> {
     let rest = name.strip_suffix(DOMAIN)?.strip_suffix('.')?;
     let (party, cluster) = rest.split_once('.')?;

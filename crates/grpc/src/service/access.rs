@@ -17,7 +17,8 @@ use crate::net::tls::Party;
 use crate::options::beyond_loopback;
 use crate::shared::{ANY_RECEIVER, Shared};
 
-/// Returns the party in the caller's certificate, or `None` without TLS.
+/// Returns the party in the caller's certificate, or `None` without TLS. Refuses a caller without a
+/// valid certificate of this cluster, or from beyond loopback if the node allows only loopback.
 fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party>> {
     let options = &shared.options;
     let Some(tls) = &options.tls else {
@@ -39,13 +40,15 @@ fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party
         ));
     };
 
-    // The application's server may trust further authorities.
+    // The handshake has verified the certificate, but a server of the application may trust further
+    // authorities. Verify it against this cluster's authority.
     if shared.has_shared_routes.load(Ordering::SeqCst) {
         tls.verify(leaf, intermediates)?;
     }
     tls.identify(leaf).map(Some)
 }
 
+/// Fails unless the caller may use the service for administration. A removed node may not.
 pub(super) fn check_operator<T>(shared: &Shared, request: &Request<T>) -> Result<()> {
     match authenticate(shared, request)? {
         Some(Party::Node(number)) => shared.table().check_not_retired(number),
@@ -64,8 +67,9 @@ pub(super) fn certified_number<T>(shared: &Shared, request: &Request<T>) -> Resu
     }
 }
 
-/// Returns the sender, if the header matches its certificate and names this node. The address
-/// book then decides whether the sender is a member.
+/// Returns the sender, if the header matches its certificate and is addressed to this node and
+/// cluster. `certified` is the node number in that certificate, or `None` without TLS. The function
+/// does not check that the sender is a member.
 pub(super) fn check_header(
     shared: &Shared,
     header: Option<Header>,
@@ -106,7 +110,8 @@ pub(super) fn check_header(
     Ok(sender)
 }
 
-/// Counts a call of `len` bytes, or refuses it. A call that waited would keep its bytes in memory.
+/// Reserves memory for a call of `len` bytes, or refuses the call if the budget is exhausted. It
+/// does not wait, because a waiting call would keep its bytes in memory.
 pub(super) fn admit(shared: &Shared, len: usize) -> Result<Reservation> {
     let reservation = shared.budgets.remote_calls.try_reserve(len);
     reservation.ok_or_else(overloaded)

@@ -25,7 +25,7 @@ pub(crate) const TIMEOUT_KEY: &str = "raft-rocks-timeout-ms";
 /// The bytes of the entries in a response. Only a single entry can exceed it.
 const ENTRIES_BYTES_MAX: u64 = 512 << 10;
 
-type Responded<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 pub(super) struct AdminService {
     shared: Arc<Shared>,
@@ -35,21 +35,21 @@ pub(super) struct AdminService {
 impl Admin for AdminService {
     type ProposeStream = Chunks<OutputChunk>;
 
-    async fn status(&self, request: Request<Empty>) -> Responded<StatusResponse> {
+    async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         check_operator(&self.shared, &request)?;
         Ok(Response::new(status_response(self.shared.status())))
     }
 
-    async fn init(&self, request: Request<Empty>) -> Responded<Empty> {
-        done(self.call(&request)?.init().await)
+    async fn init(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        empty_response(self.authorize(&request)?.init().await)
     }
 
-    async fn confirm_move(&self, request: Request<Empty>) -> Responded<Empty> {
-        done(confirm_move(&self.call(&request)?).await)
+    async fn confirm_move(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        empty_response(confirm_move(&self.authorize(&request)?).await)
     }
 
-    async fn propose(&self, request: Request<ProposeRequest>) -> Responded<Self::ProposeStream> {
-        let call = self.call(&request)?;
+    async fn propose(&self, request: Request<ProposeRequest>) -> RpcResult<Self::ProposeStream> {
+        let call = self.authorize(&request)?;
         let command = request.into_inner().command;
         let _reservation = admit(&self.shared, command.len())?;
 
@@ -59,8 +59,8 @@ impl Admin for AdminService {
         })))
     }
 
-    async fn add(&self, request: Request<AddRequest>) -> Responded<MemberNumber> {
-        let call = self.call(&request)?;
+    async fn add(&self, request: Request<AddRequest>) -> RpcResult<MemberNumber> {
+        let call = self.authorize(&request)?;
         let AddRequest {
             address,
             number,
@@ -77,39 +77,38 @@ impl Admin for AdminService {
         Ok(Response::new(MemberNumber { number }))
     }
 
-    async fn promote(&self, request: Request<MemberNumber>) -> Responded<Empty> {
-        done(self.call(&request)?.promote(request.get_ref().number).await)
+    async fn promote(&self, request: Request<MemberNumber>) -> RpcResult<Empty> {
+        let number = request.get_ref().number;
+        empty_response(self.authorize(&request)?.promote(number).await)
     }
 
-    async fn remove(&self, request: Request<MemberNumber>) -> Responded<Empty> {
-        done(self.call(&request)?.remove(request.get_ref().number).await)
+    async fn remove(&self, request: Request<MemberNumber>) -> RpcResult<Empty> {
+        let number = request.get_ref().number;
+        empty_response(self.authorize(&request)?.remove(number).await)
     }
 
-    async fn leave(&self, request: Request<Empty>) -> Responded<Empty> {
-        done(self.call(&request)?.leave().await)
+    async fn leave(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        empty_response(self.authorize(&request)?.leave().await)
     }
 
-    async fn hand_over(&self, request: Request<MemberNumber>) -> Responded<Empty> {
-        done(
-            self.call(&request)?
-                .hand_over_to(request.get_ref().number)
-                .await,
-        )
+    async fn hand_over(&self, request: Request<MemberNumber>) -> RpcResult<Empty> {
+        let number = request.get_ref().number;
+        empty_response(self.authorize(&request)?.hand_over_to(number).await)
     }
 
-    async fn snapshot(&self, request: Request<Empty>) -> Responded<SnapshotResponse> {
-        let index = self.call(&request)?.snapshot().await?;
+    async fn snapshot(&self, request: Request<Empty>) -> RpcResult<SnapshotResponse> {
+        let index = self.authorize(&request)?.snapshot().await?;
         Ok(Response::new(SnapshotResponse { index }))
     }
 
-    async fn scrub(&self, request: Request<Empty>) -> Responded<Empty> {
+    async fn scrub(&self, request: Request<Empty>) -> RpcResult<Empty> {
         check_operator(&self.shared, &request)?;
         self.shared.storage()?.store().request_scrub();
-        done(Ok(()))
+        empty_response(Ok(()))
     }
 
-    async fn entries(&self, request: Request<EntriesRequest>) -> Responded<EntriesResponse> {
-        let call = self.call(&request)?;
+    async fn entries(&self, request: Request<EntriesRequest>) -> RpcResult<EntriesResponse> {
+        let call = self.authorize(&request)?;
         let cluster = self.shared.identity()?.cluster.clone();
         let storage = self.shared.storage()?;
         let reservation = admit(&self.shared, ENTRIES_BYTES_MAX as usize)?;
@@ -132,8 +131,9 @@ impl AdminService {
         }
     }
 
-    /// Checks the caller, and reads its timeout.
-    fn call<T>(&self, request: &Request<T>) -> Result<Call> {
+    /// Checks the caller's rights, and returns a `Call` with the timeout in the request's metadata,
+    /// or else with the node's own timeout.
+    fn authorize<T>(&self, request: &Request<T>) -> Result<Call> {
         check_operator(&self.shared, request)?;
         let Some(value) = request.metadata().get(TIMEOUT_KEY) else {
             return Ok(Call::new(&self.shared, self.shared.options.timeout));
@@ -172,7 +172,7 @@ fn read_entries(
     })
 }
 
-fn done(result: Result<()>) -> Responded<Empty> {
+fn empty_response(result: Result<()>) -> RpcResult<Empty> {
     result?;
     Ok(Response::new(Empty {}))
 }

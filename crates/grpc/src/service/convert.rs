@@ -52,6 +52,8 @@ pub(super) fn status_response(status: Status) -> proto::StatusResponse {
     }
 }
 
+/// Converts a member. `raft` is this node's own status, whose `differences` name the members on
+/// which the same commands have made different changes.
 fn member_status(member: Member, raft: Option<&node::Status>) -> proto::Member {
     let mut differences = raft.iter().flat_map(|raft| &raft.differences);
     let progress = member.progress.map(|progress| proto::Progress {

@@ -53,6 +53,8 @@ impl Peer for PeerService {
         }
     }
 
+    /// Responds with this node's cluster and leader, or with an empty response if it has no
+    /// cluster. Fails while the node is starting, so that two nodes cannot both create a cluster.
     async fn probe(
         &self,
         request: Request<ProbeRequest>,
@@ -163,14 +165,17 @@ impl PeerService {
                 )));
             }
 
-            // A stream can outlast the membership or the address of its sender.
+            // Check the sender for each message, because it can be removed or move while its stream
+            // is open.
             shared.address_book.lock().accept(&sender)?;
             shared.mailbox.push_message(envelope, reservation);
         }
         Ok(())
     }
 
-    /// Adds the answers for a node that has, or once had, an id in this cluster.
+    /// Completes the response to a probe from a current or former member: adds whether the sender
+    /// was removed or replaced, the term in which this node leads, and the members' addresses. Also
+    /// records the sender's address, unless it has probed this node as a seed.
     fn answer_member(
         &self,
         header: Header,
@@ -181,8 +186,9 @@ impl PeerService {
         let sender = check_header(&self.shared, Some(header), certified)?;
 
         let view = self.shared.view.borrow().clone();
+        let is_number_in_use = view.table.member(sender.number).is_ok();
         response.is_removed = view.proves_removal(sender.id);
-        response.is_replaced = response.is_removed && view.table.member(sender.number).is_ok();
+        response.is_replaced = response.is_removed && is_number_in_use;
         response.leading_term = view.leading_term.unwrap_or(0);
 
         // A copied store may have its original's seeds, so a seed does not adopt the sender's
@@ -197,7 +203,8 @@ impl PeerService {
         Ok(())
     }
 
-    /// Allows a join to any node, and other requests only to members. A leader knows them all.
+    /// Fails unless `sender` may request `action`. Any node may ask to join. Other actions need a
+    /// row in this node's table, which lists all members if this node leads.
     fn check_may_request(&self, sender: &Contact, action: &Action) -> Result<()> {
         let table = self.shared.table();
         match (action, table.row(sender.id)) {
@@ -221,9 +228,11 @@ impl PeerService {
     }
 }
 
+/// Returns the next frame, or `None` at the end of the stream.
 async fn next_frame(frames: &mut Streaming<Frame>) -> Result<Option<Frame>> {
     frames.message().await.map_err(|status| {
-        // A stream also breaks whenever its sender stops, and only that status has a source.
+        // Only the status of a failed connection has a source. That failure is no fault of the
+        // sender, because it occurs whenever a sender stops.
         match std::error::Error::source(&status) {
             Some(cause) => Error::unavailable(cause.to_string()),
             None => Error::invalid(format!("malformed frame: {}", status.message())),

@@ -17,9 +17,10 @@ use crate::net::budget::Budget;
 
 const BUDGET_BYTES: u32 = 32 << 20;
 /// The size up to which a request is not counted, so that an operator gets through a flood.
-const FREE_BYTES: usize = 1 << 10;
+const UNCOUNTED_BYTES: usize = 1 << 10;
 
-/// Refuses a request to these routes as soon as its next part exceeds their common budget.
+/// Makes the request bodies of these routes share a memory budget. A request is refused as soon as
+/// the next part of its body does not fit.
 pub(super) fn limit(routes: Routes) -> Routes {
     let budget = Arc::new(Budget::new(BUDGET_BYTES));
     let layer = map_request(move |request: Request| {
@@ -37,7 +38,7 @@ fn counted(body: Body, budget: Arc<Budget>) -> Body {
         let part = part.map_err(|error| Status::from_error(error.into()))?;
         received_bytes += part.len();
 
-        if received_bytes > FREE_BYTES {
+        if received_bytes > UNCOUNTED_BYTES {
             reservations.push(budget.try_reserve(part.len()).ok_or_else(overloaded)?);
         }
         Ok::<_, Status>(part)

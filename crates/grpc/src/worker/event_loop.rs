@@ -16,13 +16,14 @@ use crate::output::Machine;
 use crate::shared::{Shared, View, already_in_cluster};
 use crate::status::Phase;
 
-/// The time after which a step starts no further request, and again runs no further query, so that
-/// a flood of them cannot delay the messages.
+/// The time that one step may spend on starting tasks, and separately on running queries. The limit
+/// keeps a flood of either from delaying the Raft messages.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
 pub(super) struct EventLoop<M: Machine> {
     shared: Arc<Shared>,
-    /// Precedes the node, whose drop can wait for the disk, so that the callers are told first.
+    /// Declared before `node`, so that it is dropped first and its callers are notified at once.
+    /// The drop of the node can wait for the disk.
     requests: Requests,
     reconciler: Reconciler,
     peers: Peers,
@@ -96,6 +97,7 @@ impl<M: Machine> EventLoop<M> {
         Ok(())
     }
 
+    /// Refreshes `is_corrupt`, and ticks the node, its links and the reconciler.
     fn tick(&mut self) -> Result<()> {
         let health = self.node.storage().store().health();
         self.is_corrupt = !health.corruption.is_empty() || health.confirmed_corruption.is_some();
@@ -132,7 +134,8 @@ impl<M: Machine> EventLoop<M> {
         Ok(())
     }
 
-    /// Makes the node's current state visible to the handles and services.
+    /// Refreshes the reconciler's table and configuration, and makes the node's current state
+    /// visible to the handles and services.
     fn publish(&mut self) -> Result<()> {
         self.reconciler.refresh(&self.node)?;
 

@@ -22,6 +22,7 @@ use crate::shared::{Shared, no_leader};
 pub(super) struct Reconciler {
     shared: Arc<Shared>,
     pub table: Arc<MemberTable>,
+    /// The log index at which `table` was set, or 0 before the first copy from the node.
     table_index: u64,
     pub configuration: Arc<ConfState>,
     silence: Silence,
@@ -38,7 +39,8 @@ impl Reconciler {
         }
     }
 
-    /// Copies the table and the configuration, if the node has applied a change.
+    /// Copies the node's configuration and table if they have changed, and passes a new table to
+    /// the address book.
     pub(super) fn refresh(&mut self, node: &DurableNode<impl StateMachine>) -> Result<()> {
         if *self.configuration != *node.members() {
             self.configuration = Arc::new(node.members().clone());
@@ -130,7 +132,8 @@ pub(super) fn propose(
     let Change { mut steps, table } = change;
     let own_id = node.status().id;
 
-    // A table travels only with a configuration change, so repeat the leader's own role.
+    // A table is replicated only with a configuration change. If there is none, add the leader as a
+    // voter, which it already is.
     if steps.is_empty() {
         steps.push((ConfChangeType::AddNode, own_id));
     }

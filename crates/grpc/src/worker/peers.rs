@@ -9,6 +9,9 @@ use raft_rocks::node::Envelope;
 use crate::net::link::{Link, LinkOptions};
 use crate::shared::Shared;
 
+/// The capacity that each link's queue adds for small messages, such as heartbeats.
+const SMALL_MESSAGES_BYTES: u64 = 1 << 20;
+
 /// Invariant: after each tick, each link leads to its receiver's address in the address book.
 pub(super) struct Peers {
     shared: Arc<Shared>,
@@ -18,11 +21,12 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        // A queue holds a whole window, the message that exceeds it, and the small messages.
+        // A queue holds all bytes that the node may have in flight to one receiver, the envelope
+        // that crosses that limit, and the small messages.
         let config = &shared.options.node;
         let queue_bytes = config
             .in_flight_bytes
-            .saturating_add(config.envelope_bytes_max + (1 << 20));
+            .saturating_add(config.envelope_bytes_max + SMALL_MESSAGES_BYTES);
         let options = LinkOptions {
             tls: shared.options.tls.clone(),
             queue_bytes: queue_bytes.try_into().unwrap_or(u32::MAX),
@@ -36,18 +40,19 @@ impl Peers {
         }
     }
 
-    /// Queues an envelope, or drops it if the receiver's address is unknown.
+    /// Queues an envelope on its receiver's link, which it creates if needed. Drops the envelope if
+    /// the receiver's address is unknown.
     pub(super) fn send(&mut self, envelope: &Envelope) {
         let id = envelope.to();
         match self.links.entry(id) {
             Entry::Occupied(link) => link.into_mut().send(envelope),
-            Entry::Vacant(place) => {
+            Entry::Vacant(vacant) => {
                 let receiver = self.shared.address_book.lock().contact(id);
                 if let Some(receiver) = receiver
                     && let Ok(identity) = self.shared.identity()
                 {
                     let link = Link::new(&self.options, identity.header_to(id), receiver);
-                    place.insert(link).send(envelope);
+                    vacant.insert(link).send(envelope);
                 }
             }
         }

@@ -28,6 +28,8 @@ struct Accepted {
     output: Vec<u8>,
 }
 
+/// The work that remains once the node reports a request's success: an output to send, or a query
+/// to run.
 enum Pending {
     Action { output: Vec<u8> },
     Read(Query),
@@ -40,7 +42,7 @@ pub(super) struct Requests {
     /// The queries that may run now.
     queries: VecDeque<(Query, Reply)>,
     /// The callers that wait for a snapshot, each with the least index that serves it.
-    snapshots: Vec<(u64, Reply)>,
+    snapshot_waiters: Vec<(u64, Reply)>,
 }
 
 impl Requests {
@@ -49,11 +51,12 @@ impl Requests {
             shared: Arc::clone(shared),
             pending: HashMap::new(),
             queries: VecDeque::new(),
-            snapshots: Vec::new(),
+            snapshot_waiters: Vec::new(),
         }
     }
 
-    /// Starts an action on the leader. Returns only the errors that have stopped the node.
+    /// Starts an action on the leader. `reply` receives its result, now or when the request ends.
+    /// An error is also returned only if it has stopped the node.
     pub(super) fn start_action(
         &mut self,
         node: &mut DurableNode<impl Machine>,
@@ -97,8 +100,8 @@ impl Requests {
         error
     }
 
-    /// Passes an action to the node if it leads. An action that is already complete needs no
-    /// request.
+    /// Passes an action to the node, or fails if the node does not lead. Starts no request for a
+    /// handover to this node itself, or for an edit that leaves the table unchanged.
     fn accept(
         &self,
         node: &mut DurableNode<impl Machine>,
@@ -151,7 +154,8 @@ impl Requests {
         Err(Error::new(ErrorKind::Rejected, reason))
     }
 
-    /// Queues a query, or refuses it. A linearizable one first waits for a read of the node.
+    /// Queues a query, or refuses it. A linearizable query is queued only after its `ReadIndex`
+    /// request has succeeded.
     pub(super) fn start_query(
         &mut self,
         node: &mut DurableNode<impl Machine>,
@@ -176,6 +180,7 @@ impl Requests {
         }
     }
 
+    /// Requests a snapshot. `reply` waits until a stored snapshot covers the current applied index.
     pub(super) fn start_snapshot(&mut self, node: &mut DurableNode<impl Machine>, reply: Reply) {
         let status = node.status();
         if status.role == Role::NonMember {
@@ -183,10 +188,11 @@ impl Requests {
         }
 
         node.request_snapshot();
-        self.snapshots.push((status.applied_index, reply));
+        self.snapshot_waiters.push((status.applied_index, reply));
     }
 
-    /// Responds to the requests that have ended, and lets the confirmed reads run.
+    /// Responds to the requests that have ended and to the callers whose snapshot is stored. Queues
+    /// the query of each confirmed read.
     pub(super) fn end<M: Machine>(
         &mut self,
         outcomes: Vec<(RequestId, Outcome<M::Output>)>,
@@ -211,7 +217,7 @@ impl Requests {
             }
         }
 
-        if !self.snapshots.is_empty() {
+        if !self.snapshot_waiters.is_empty() {
             self.end_snapshots(node.status().snapshot_index);
         }
     }
@@ -219,11 +225,11 @@ impl Requests {
     /// Responds to the callers for which the stored snapshot is recent enough, and forgets those
     /// that have given up.
     fn end_snapshots(&mut self, stored_index: u64) {
-        self.snapshots
+        self.snapshot_waiters
             .retain(|(_, reply)| !reply.sender.is_closed());
         for (_, reply) in self
-            .snapshots
-            .extract_if(.., |(index, _)| *index <= stored_index)
+            .snapshot_waiters
+            .extract_if(.., |(min_index, _)| *min_index <= stored_index)
         {
             reply.send(Ok(stored_index.into_bytes()));
         }
@@ -233,7 +239,8 @@ impl Requests {
         !self.queries.is_empty()
     }
 
-    /// Runs queries until `deadline`. A query only reads the machine, so its panic fails alone.
+    /// Runs the queued queries until none is left or `deadline` has passed. A panic fails only its
+    /// own query, because a query does not change the machine.
     pub(super) fn run_queries(&mut self, node: &DurableNode<impl Machine>, deadline: Instant) {
         while let Some((query, reply)) = self.queries.pop_front() {
             // The function is gone if its caller has given up, or an earlier attempt has run it.

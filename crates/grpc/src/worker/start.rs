@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! 1. The node's [`LocalRecord`] is durable before its first start. The record's name contains the
-//!    cluster's id, so that of an interrupted start is never used.
+//!    cluster's id, so a record that an interrupted start has left behind is never used.
 //! 2. A node runs only at the address in its record. A copy of its store at another address thus
 //!    sends nothing, not even while it would replay its log.
 //! 3. A node keeps its cluster's id at a new address only after a confirmation.
@@ -59,7 +59,11 @@ pub fn stored_member(storage: &RaftMachineStorage) -> Result<Option<StoredMember
     }))
 }
 
-/// Restarts the node of the store, unless there is none or it may be a copy.
+/// Restarts the node of the store. Returns `Waiting` if the store is empty, or if the node has a
+/// new address, because the store may then be a copy. A sole member with a new address does not
+/// wait, but forms a new cluster from its data.
+///
+/// Fails if the store belongs to another number or program, or may have lost votes.
 pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Opened<M>> {
     let storage = shared.storage()?;
     let Some(membership) = Membership::load(&storage)? else {
@@ -100,7 +104,8 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
 
     // The only member has all commands, so a recovery loses none. It may still be a copy, whose
     // original has gained members since. The new id of the cluster keeps the two apart.
-    if membership.table.rows.iter().all(|row| row.id == *id) {
+    let is_sole_member = membership.table.rows.iter().all(|row| row.id == *id);
+    if is_sole_member {
         return recover(shared, machine).map(Opened::Running);
     }
 
@@ -127,7 +132,7 @@ pub(super) fn begin<M: Machine>(
     match start {
         Start::Init => {
             let number = shared.options.number.unwrap_or(1);
-            let membership = Membership::of_new_cluster(shared, number, Vec::new())?;
+            let membership = Membership::for_new_cluster(shared, number, Vec::new())?;
             membership.store(&storage)?;
 
             let voters = [membership.contact.id];
@@ -137,14 +142,14 @@ pub(super) fn begin<M: Machine>(
                 machine,
                 &voters,
             )?;
-            membership.run(shared, node)
+            membership.into_event_loop(shared, node)
         }
         Start::Join { cluster, record } => {
             let membership = Membership::from_record(cluster, record);
             membership.store(&storage)?;
 
             let node = DurableNode::join(storage, membership.config(shared), machine)?;
-            membership.run(shared, node)
+            membership.into_event_loop(shared, node)
         }
         Start::ConfirmMove => match Membership::load(&storage)? {
             Some(membership) => membership.restart(shared, machine),
@@ -166,7 +171,8 @@ pub(super) fn record_removal(shared: &Shared) -> Result<()> {
     Ok(batch.must_sync().write()?)
 }
 
-/// Forms a new cluster from the store. It keeps refusing the certificates of removed members.
+/// Forms a new cluster from the store's data, with this node as its only member. The new cluster
+/// inherits the retired numbers, so it keeps refusing the certificates of removed members.
 pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Box<EventLoop<M>>> {
     let storage = shared.storage()?;
     let former = Membership::load(&storage)?;
@@ -191,28 +197,28 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
         .unwrap_or_default();
     retired_numbers.retain(|retired| *retired != number);
 
-    let mut membership = Membership::of_new_cluster(shared, number, retired_numbers)?;
+    let mut membership = Membership::for_new_cluster(shared, number, retired_numbers)?;
     membership.table.needs_invitation = was_removed;
     membership.store(&storage)?;
 
     let node = DurableNode::recover(storage, membership.initial_config(shared), machine)?;
-    membership.run(shared, node)
+    membership.into_event_loop(shared, node)
 }
 
 /// Refuses the store of another program at once, before a join adds a member that cannot start.
 fn check_is_unused(storage: &RaftMachineStorage) -> Result<()> {
     let records = storage.metadata_with_prefix("")?;
-    let has_records = records
+    let has_other_records = records
         .iter()
         .any(|(name, _)| !name.starts_with(RECORD_PREFIX.as_bytes()));
     let has_log = storage.log_range().end > 1 || storage.hard_state().term > 0;
-    let has_groups = storage
+    let has_other_groups = storage
         .store()
         .groups()?
         .iter()
         .any(|group| *group != storage.group_id());
 
-    if has_records || has_log || has_groups {
+    if has_other_records || has_log || has_other_groups {
         return Err(Error::invalid(
             "the directory has a store that raft-rocks-grpc has not created; pass an empty \
              directory, or form a cluster from the store of a DurableNode with Node::recover",
@@ -222,7 +228,8 @@ fn check_is_unused(storage: &RaftMachineStorage) -> Result<()> {
 }
 
 impl Membership {
-    fn of_new_cluster(shared: &Shared, number: u64, retired_numbers: Vec<u64>) -> Result<Self> {
+    /// Returns the membership in a cluster with a new random id, whose only voter is this node.
+    fn for_new_cluster(shared: &Shared, number: u64, retired_numbers: Vec<u64>) -> Result<Self> {
         let join = Join {
             store_id: shared.store_id.clone(),
             metadata: shared.metadata.lock().clone().unwrap_or_default(),
@@ -249,7 +256,8 @@ impl Membership {
         }
     }
 
-    /// Returns `None` unless this crate has completed a first start on the store.
+    /// Reads the membership from the store. Returns `None` unless this crate has completed a first
+    /// start on it.
     fn load(storage: &RaftMachineStorage) -> Result<Option<Self>> {
         let Some(node) = stored_node(storage)? else {
             return Ok(None);
@@ -265,12 +273,14 @@ impl Membership {
 
         // The record's table serves only until the node has stored a replicated one.
         let mut membership = Membership::from_record(node.cluster, record);
-        if node.membership_data.index > 0 {
+        let has_replicated_table = node.membership_data.index > 0;
+        if has_replicated_table {
             membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
         }
         Ok(Some(membership))
     }
 
+    /// Writes and syncs the node's `LocalRecord`.
     fn store(&self, storage: &RaftMachineStorage) -> Result<()> {
         let record = LocalRecord {
             contact: Some(self.contact.clone()),
@@ -289,13 +299,15 @@ impl Membership {
         config
     }
 
+    /// Returns the configuration for the first member of a new cluster, which includes the table.
     fn initial_config(&self, shared: &Shared) -> NodeConfig {
         let mut config = self.config(shared);
         config.initial_membership_data = self.table.encode_to_vec();
         config
     }
 
-    /// Restarts the node at the address in the options.
+    /// Restarts the node at the address in the options. If that address is new, stores it in the
+    /// node's record with a higher version.
     fn restart<M: Machine>(
         mut self,
         shared: &Arc<Shared>,
@@ -307,11 +319,12 @@ impl Membership {
             self.contact.address_version += 1;
             self.store(node.storage())?;
         }
-        self.run(shared, node)
+        self.into_event_loop(shared, node)
     }
 
-    /// Makes the node known to its services, which from now on accept messages.
-    fn run<M: Machine>(
+    /// Sets the node's address book and identity, so that its services accept messages from now on.
+    /// Returns the event loop, which the caller has to run.
+    fn into_event_loop<M: Machine>(
         self,
         shared: &Arc<Shared>,
         node: DurableNode<M>,
