@@ -144,6 +144,7 @@ impl CorruptionCallback {
         CorruptionCallback(Arc::new(callback))
     }
 
+    /// Runs the callback. If it panics, logs an error and continues.
     pub(crate) fn call(&self, report: &CorruptionReport) {
         if catch_unwind(AssertUnwindSafe(|| (self.0)(report))).is_err() {
             log::error!("the corruption callback panicked; its report is lost");
@@ -591,6 +592,7 @@ impl StoreOptions {
         self.validate_column_families()
     }
 
+    /// Refuses a scrub rate of 0, and `CorruptionPolicy::Continue` without a scrub.
     fn validate_scrub(&self) -> Result<()> {
         let reason = match self.scrub {
             ScrubPolicy::Continuous {
@@ -605,6 +607,7 @@ impl StoreOptions {
         Err(Error::invalid("scrub", reason))
     }
 
+    /// Refuses invalid, reserved and duplicate names of the application's column families.
     fn validate_column_families(&self) -> Result<()> {
         let names = &self.column_families;
         for name in names {

@@ -61,12 +61,13 @@ impl MemoryBudget {
     /// The smallest share of the memtable budget that a store gets, in bytes.
     const SHARE_MIN: u64 = 64 << 10;
 
-    /// Creates a budget in bytes.
+    /// Creates a budget with the total sizes of the memtables and of the block cache, in bytes.
     ///
-    /// Each of `n` open stores begins a new memtable after `memtable_bytes / n`, but at least
-    /// 64 KiB, or earlier if [`StoreOptions::memtable_bytes`](crate::StoreOptions::memtable_bytes)
-    /// is lower. The old ones need memory until they are flushed, usually for less than a second. A
-    /// store without writes keeps its memtable.
+    /// Each of `n` open stores gets a share of `memtable_bytes / n`, but at least 64 KiB. A store
+    /// begins new memtables when it reaches its share or its own
+    /// [`StoreOptions::memtable_bytes`](crate::StoreOptions::memtable_bytes), whichever is lower.
+    /// The old memtables need memory until they are flushed, usually for less than a second. A
+    /// store without writes keeps its memtables.
     pub fn new(memtable_bytes: u64, block_cache_bytes: usize) -> Self {
         MemoryBudget {
             shared: Arc::new(BudgetState {
@@ -78,8 +79,10 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the memory in use, and updates its metrics. Writes update them too, but reads do
-    /// not. With several budgets in a process, the metrics show the one that was updated last.
+    /// Returns the memory in use, and reports it to the metrics.
+    ///
+    /// Writes to a store also update these metrics, but reads from a store do not. With several
+    /// budgets in a process, the metrics show the budget that was updated last.
     pub fn usage(&self) -> MemoryUsage {
         let stores = self.shared.stores.lock();
         let sizes = stores.iter().filter_map(Weak::upgrade);
@@ -103,7 +106,8 @@ impl MemoryBudget {
         Arc::clone(&self.shared.block_cache)
     }
 
-    /// Registers an open store. It counts until the returned share is dropped.
+    /// Registers an open store, which reduces the shares of the other stores until the returned
+    /// share is dropped.
     pub(crate) fn add(&self) -> MemoryShare {
         let size = Arc::default();
         self.change_stores(|stores| stores.push(Arc::downgrade(&size)));
@@ -167,6 +171,8 @@ impl BlockCache {
 /// The part of a budget that one store has.
 pub(crate) struct MemoryShare {
     budget: MemoryBudget,
+    /// The bytes in this store's memtables. The budget lists the store by a weak reference to this
+    /// counter.
     size: Arc<AtomicU64>,
 }
 

@@ -301,7 +301,7 @@ pub(crate) fn appended(sizes: impl Iterator<Item = usize>) {
     });
 }
 
-/// Records writes of these sizes, in bytes, that were merged into one.
+/// Records one RocksDB write. `sizes` has the bytes of each write that was merged into it.
 pub(crate) fn wrote(sizes: impl Iterator<Item = usize>) {
     catch_recorder_panic(|| {
         let (writes, bytes) = count_and_sum(sizes);

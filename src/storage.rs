@@ -119,7 +119,7 @@ struct Group {
     /// Whether `producer` is set. A batch reads this without taking the lock.
     has_producer: AtomicBool,
     /// Whether a [`SnapshotRequest`] exists. The group makes only one at a time.
-    producing: Arc<AtomicBool>,
+    has_snapshot_request: Arc<AtomicBool>,
     /// For each node that had to wait for a snapshot, the index of the stored snapshot at the last
     /// warning. The warning is repeated only when that index has changed.
     snapshot_warnings: Mutex<BTreeMap<u64, u64>>,
@@ -144,7 +144,8 @@ impl Groups<Group> {
 }
 
 impl RaftStore {
-    /// Builds the store on an open database, and starts its background threads.
+    /// Builds the store on an open database. Deletes the snapshot files of groups that no longer
+    /// exist, creates the reserve files, and starts the background threads.
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.families.path());
 
@@ -159,12 +160,15 @@ impl RaftStore {
 
         // The store is poisoned if its snapshot directory disappears.
         db.wal.presence.watch(snapshots.path().to_owned());
+
+        // Subject snapshot files to the checks of free disk space, and create the reserve files.
         db.space.start(&db.wal, &mut snapshots)?;
 
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
 
+        // The scrubber visits the open groups in the order of their ids through this callback.
         let open_groups = Arc::clone(&groups);
         let next_log = Box::new(move |id| open_groups.first_log_from(id));
         let scrubber = Scrubber::start(Arc::clone(&db), snapshots.path(), next_log, options.scrub)?;
@@ -280,20 +284,20 @@ impl RaftMachineStorage {
         self.batch().set_applied(index).write()
     }
 
-    /// Records that the state machine has durably applied all entries up to `applied`, and the
-    /// configuration at this index. A restarted node skips these entries, so write the machine's
-    /// data in the same [`batch`](Self::batch), or sync it before. After a change that raft-rs or
-    /// the application has rejected, pass the unchanged configuration.
+    /// Records that the state machine has durably applied all entries up to `applied`, and stores
+    /// the configuration at this index. A restarted node skips these entries, so write the
+    /// machine's data in the same [`batch`](Self::batch), or sync it before. After a change that
+    /// raft-rs or the application has rejected, pass the unchanged configuration.
     ///
-    /// A machine in memory calls only [`create_snapshot`](Self::create_snapshot), and applies the
-    /// later changes again after a restart. `MemStorage`'s `set_conf_state` has no counterpart
-    /// here:
+    /// A state machine that keeps its data only in memory must not use this method. It calls
+    /// [`create_snapshot`](Self::create_snapshot), and applies the later configuration changes
+    /// again after a restart. `MemStorage`'s `set_conf_state` has no counterpart here:
     ///
     /// ```compile_fail,E0599
     /// let _ = raft_rocks::RaftMachineStorage::set_conf_state;
     /// ```
     ///
-    /// A migration of a log that begins at index 1 stores its initial members with `applied` 0. No
+    /// To migrate a log that begins at index 1, store its initial members with `applied` 0. No
     /// entry names these members, so a new node that gets this log could take itself for the only
     /// voter. `write_ready` refuses the log on such a node. Before you add a node, create a
     /// snapshot and [`compact`](Self::compact) at least entry 1 on every member.
@@ -334,6 +338,7 @@ impl RaftMachineStorage {
         metadata.term = term;
         metadata.set_conf_state(conf_state.clone());
 
+        // Large data is written to a file here. Small data goes into the snapshot record.
         let snapshot = self.group.log.stage_incoming(&metadata, data)?;
         self.store_own(snapshot)
     }
@@ -364,6 +369,7 @@ impl RaftMachineStorage {
     /// As [`RaftStore::close`]. A `RawNode` holds a handle too, so drop it first.
     pub fn close(self) -> Result<()> {
         let RaftMachineStorage { group, store, .. } = self;
+        // Drop the group first, so that the store does not count it as an open handle.
         drop(group);
         store.close()
     }
@@ -595,9 +601,12 @@ impl RaftMachineStorage {
         }
     }
 
-    /// Starts a snapshot file whose data is written piece by piece. Pass the finished file to
-    /// [`create_snapshot_from`](Self::create_snapshot_from), with the log's term at `index`, or
-    /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
+    /// Starts a snapshot file whose data is written piece by piece.
+    ///
+    /// For a snapshot of this node's own state, `term` is the log's term at `index`; pass the
+    /// finished file to [`create_snapshot_from`](Self::create_snapshot_from). For a received
+    /// snapshot, take the arguments from its metadata, and pass the file to
+    /// [`Batch::staged_snapshot`].
     ///
     /// # Errors
     /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is
@@ -613,7 +622,8 @@ impl RaftMachineStorage {
             .stage_snapshot(index, term, conf_state.into())
     }
 
-    /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
+    /// Makes a finished file from `stage_snapshot` the group's snapshot. The call has the same
+    /// effects as [`create_snapshot`](Self::create_snapshot).
     ///
     /// # Errors
     /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file
@@ -679,8 +689,10 @@ impl RaftMachineStorage {
             .store(true, Ordering::Relaxed);
     }
 
-    /// Discards a snapshot as [`discard_snapshot`](Self::discard_snapshot) does, but also one at
-    /// the applied index. The caller must know that its machine's data is durable at `index`.
+    /// Deletes the stored snapshot if it has this index. Fails if no producer is registered.
+    ///
+    /// Unlike [`discard_snapshot`](Self::discard_snapshot), this also deletes a snapshot at the
+    /// applied index. The caller must know that its state machine's data is durable at `index`.
     pub(crate) fn discard_any_snapshot(&self, index: u64) -> Result<()> {
         if !self.group.has_producer.load(Ordering::Acquire) {
             let reason = "a lagging follower could get no other snapshot; call \
@@ -694,6 +706,8 @@ impl RaftMachineStorage {
     }
 
     /// Stores a snapshot of this node's own state. Unlike a received snapshot, it keeps the log.
+    ///
+    /// Logs a warning if the snapshot covers a configuration change but still has the old members.
     pub(crate) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
         let log = &self.group.log;
         let record = &snapshot.record;
@@ -752,7 +766,8 @@ impl RaftMachineStorage {
         Ok(value)
     }
 
-    /// Returns the metadata records whose names begin with `prefix`: names in order, with values.
+    /// Returns the name and value of each metadata record whose name begins with `prefix`, sorted
+    /// by name.
     ///
     /// # Errors
     /// As [`metadata`](Self::metadata).
@@ -764,7 +779,8 @@ impl RaftMachineStorage {
         let add = |name: &[u8], value: &[u8]| records.push((name.to_vec(), value.to_vec()));
         metadata::scan(&self.store.inner.db, self.group_id(), prefix.as_ref(), add)?;
 
-        // Check after the read, for the same reason as in `metadata`.
+        // Check after the read: if this group was destroyed meanwhile, the records may belong to a
+        // new group with the same id.
         self.group.log.check_alive()?;
         Ok(records)
     }
@@ -870,7 +886,7 @@ pub struct SnapshotRequest {
     index: u64,
     to: u64,
     /// The group's flag that a request exists. Dropping the request clears it.
-    producing: Arc<AtomicBool>,
+    has_snapshot_request: Arc<AtomicBool>,
 }
 
 impl SnapshotRequest {
@@ -895,7 +911,7 @@ impl Drop for SnapshotRequest {
     fn drop(&mut self) {
         // A group has at most one request at a time. This one is over, whether or not the producer
         // has stored a snapshot, so allow the group to make the next one.
-        self.producing.store(false, Ordering::Release);
+        self.has_snapshot_request.store(false, Ordering::Release);
     }
 }
 

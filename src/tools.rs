@@ -87,8 +87,9 @@ impl fmt::Debug for View {
 }
 
 impl View {
-    /// Reads the store in `dir`. `snapshots` is the directory of its snapshot files if it is not
-    /// the default one; `scratch` is an empty directory for copies of WALs.
+    /// Opens a read-only view of the closed store in `dir`. `snapshots` is the directory of its
+    /// snapshot files if it is not the default one; `scratch` is an empty directory for copies of
+    /// WALs.
     ///
     /// # Errors
     /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`],
@@ -101,7 +102,8 @@ impl View {
         View::read(dir, snapshots, scratch, lock)
     }
 
-    /// Reads the store without taking its lock. The view holds `lock` until it is dropped.
+    /// Builds the view of a store that the caller has locked. The view holds `lock` until it is
+    /// dropped. `lock` is `None` if the caller keeps the lock, or the store has no lock file.
     fn read(
         dir: &Path,
         snapshots: Option<&Path>,
@@ -168,8 +170,8 @@ impl View {
         &self.database.families
     }
 
-    /// Returns the parts of a refused store's WALs that are not read: everything after the first
-    /// corruption.
+    /// Returns the WALs of a refused store that the view does not read to their end, with the
+    /// length that it reads of each. The view ignores everything after the first corruption.
     pub fn wal_cuts(&self) -> Vec<WalCut> {
         let cuts = self.database.cuts.iter().map(|cut| {
             let file_name = cut.path.file_name().unwrap_or_default();
@@ -248,8 +250,8 @@ impl View {
         self.with_db(|db| recovery::load(db, &self.snapshots, group, Depth::Full).map(drop))
     }
 
-    /// Returns the corrupt entries of a group if another node can supply them, as
-    /// [`Editor::corrupt_entries`].
+    /// Returns the ranges of corrupt or missing entries of a group in ascending order. The list is
+    /// empty if the group is intact. Another node of the group can supply these entries.
     ///
     /// # Errors
     /// As [`Editor::corrupt_entries`].
@@ -273,8 +275,8 @@ impl View {
         self.with_db(|db| metadata::verify(db, group))
     }
 
-    /// Reads all SST files of a column family, including the deleted records that a compaction
-    /// would read.
+    /// Verifies all SST files of a column family by reading them. This includes deleted records,
+    /// which a compaction would read too.
     ///
     /// # Errors
     /// As [`View::groups`].
@@ -299,7 +301,8 @@ impl View {
     /// [`ErrorKind::Corruption`]: the file is missing or corrupt. [`ErrorKind::Io`].
     #[doc(hidden)]
     pub fn check_snapshot(&self, group: u64, record: &SnapshotRecord) -> Result<()> {
-        reader::verify(&self.snapshots, group, record, true)
+        let verifies_all_data = true;
+        reader::verify(&self.snapshots, group, record, verifies_all_data)
     }
 
     /// Opens a snapshot's data.
@@ -363,8 +366,8 @@ impl Locked {
         require_store(dir)?;
         let dir = &canonical(dir)?;
 
-        // A copied store names the original's WAL directory, so fail if that is locked. The view
-        // reports other problems of this directory.
+        // A copied store names the original's WAL directory, so fail if that is locked. The lock is
+        // only tested, not kept. Other errors are ignored here, because a `View` reports them.
         let lock_result =
             wal_dir::find(dir).and_then(|wal_dir| wal_dir::lock(dir, &wal_dir).map(drop));
         if let Err(e @ Error(Reason::Locked { .. })) = lock_result {
@@ -386,9 +389,9 @@ impl Locked {
         View::read(&self.dir, snapshots, scratch, None)
     }
 
-    /// Copies all files except lock files, reserves and RocksDB's info log to `dir`, which must not
-    /// exist. WALs outside of the store are placed next to the copied SST files. Uses hard links
-    /// for immutable files if possible: SST files and snapshots.
+    /// Copies all files except lock files, reserve files and RocksDB's info log to `dir`, which
+    /// must be missing or empty. WALs outside of the store are placed next to the copied SST files.
+    /// SST files and snapshot files are immutable, and are hard-linked if possible.
     ///
     /// # Errors
     /// [`ErrorKind::Io`]: `dir` may hold a partial copy.
@@ -452,8 +455,9 @@ impl Locked {
         })
     }
 
-    /// Opens a store that is [refused for its entry files](View::is_refused_for_entry_files), like
-    /// [`edit`](Self::edit). It stays refused until [`Editor::replace_corrupt_sst_files`].
+    /// Opens a store like [`edit`](Self::edit), although [SST files of its entries are
+    /// corrupt](View::is_refused_for_entry_files). A normal open refuses the store until
+    /// [`Editor::replace_corrupt_sst_files`] has replaced these files.
     ///
     /// # Errors
     /// As [`RaftStore::open`](crate::RaftStore::open).
@@ -501,8 +505,8 @@ impl Editor {
         })
     }
 
-    /// Returns the corrupt and missing entries of a group in ascending order, none if the group is
-    /// sound. Another node of the group can supply them.
+    /// Returns the ranges of corrupt or missing entries of a group in ascending order. The list is
+    /// empty if the group is intact. Another node of the group can supply these entries.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: something else is corrupt too, such as a state record, so that
@@ -527,8 +531,8 @@ impl Editor {
         healing::heal(&self.db, &self.snapshots, group, supplied)
     }
 
-    /// Replaces the corrupt SST files of the log, closes the store, and returns whether there were
-    /// any.
+    /// Replaces the corrupt SST files of the log, and closes the store. Returns whether any file
+    /// was corrupt.
     ///
     /// It copies all records to new SST files before it deletes the old ones, so
     /// [`heal`](Self::heal) the unreadable entries first.
@@ -567,8 +571,8 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
     SnapshotDir::unlocked(path)
 }
 
-/// Returns the options with which a tool opens the store of another program. The WAL stays in its
-/// directory, and the reserve file keeps its size.
+/// Returns options with which a tool can open a store without knowing the application's options.
+/// With them, the WAL stays in its directory, and the reserve file keeps its size.
 ///
 /// # Errors
 /// As [`wal_dir()`].

@@ -18,13 +18,16 @@ const IMMUTABLE_SUFFIXES: [&str; 3] = [".sst", ".blob", ".snap"];
 
 /// Copies a closed store durably. The copy has its WALs in its database directory, even if the
 /// original keeps them elsewhere.
+///
+/// Fails if `from` is itself an unfinished copy, or if `to` is not empty or lies inside `from`.
 pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
     check_not_inside(from, to)?;
 
     copy_dir(from, to)?;
-    if wal_dir::recorded_path(from)?.is_some() {
+    let has_outside_wals = wal_dir::recorded_path(from)?.is_some();
+    if has_outside_wals {
         copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR))?;
     }
     Ok(())

@@ -37,8 +37,9 @@ pub(crate) fn default_snapshot_dir(dir: &Path) -> PathBuf {
     dir.join("snapshots")
 }
 
-/// Returns whether an open of a store in `dir` has ever reached its last step, which creates the
-/// lock file of the snapshots.
+/// Returns whether a store in `dir` has ever been opened completely, judging by its two lock files.
+/// An open creates the store's lock file first, and the snapshot directory's in its last step. Only
+/// the default snapshot directory is examined.
 pub(crate) fn was_opened(dir: &Path) -> bool {
     let dirs = [dir.to_owned(), default_snapshot_dir(dir)];
     dirs.iter().all(|dir| dir.join(LOCK_FILE).is_file())
@@ -78,7 +79,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 pub(crate) struct Lock(File);
 
 impl Lock {
-    /// Locks a file, and creates it if necessary.
+    /// Locks a file, and creates it if necessary. Fails with `Reason::Locked` instead of waiting.
     pub(crate) fn exclusive(path: &Path) -> Result<Lock> {
         let mut options = OpenOptions::new();
         let options = options.create(true).truncate(false).write(true);
@@ -88,7 +89,7 @@ impl Lock {
         Ok(Lock(file))
     }
 
-    /// Locks an existing directory.
+    /// Locks an existing directory exclusively. Fails with `Reason::Locked` instead of waiting.
     pub(crate) fn directory(path: &Path) -> Result<Lock> {
         let file = File::open(path).map_err(|e| Error::io("open", path, e))?;
         Lock::check(path, file.try_lock())?;
@@ -164,6 +165,7 @@ fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
         return Ok(());
     }
 
+    // The parent of a relative path with one component is the empty path.
     if let Some(parent) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
         make_dir_with_mode(parent, UMASK_MODE)?;
     }
@@ -235,7 +237,8 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
 /// Fills a missing or empty directory so that a partial result is never taken for a complete one.
 ///
 /// `fill` creates a temporary directory at the path that it gets, and writes the contents there. If
-/// `dir` is missing, the temporary directory is then renamed to `dir`.
+/// `dir` is missing, the temporary directory is then renamed to `dir`. If `fill` fails, its files
+/// are deleted. `field` is the argument that the error names if `dir` is not empty.
 ///
 /// An existing `dir` is never replaced, because it may be a mount point and must keep its owner and
 /// mode. The temporary directory is then inside `dir`, and its contents move up one by one.
@@ -248,7 +251,7 @@ pub(crate) fn create_whole<E: From<Error>>(
     // Remove a trailing slash, so that a suffix extends the name of the directory.
     let dir = dir.components().as_path();
     let dir_exists = dir.exists();
-    // Keep another copy out, which would delete this one's temporary directory.
+    // Exclude a concurrent call for `dir`, which would delete this call's temporary directory.
     let _lock = if dir_exists {
         Some(Lock::directory(dir)?)
     } else {
@@ -282,6 +285,8 @@ pub(crate) fn create_whole<E: From<Error>>(
         sync_dir(dir)?;
         remove_dir(&partial_dir)?;
     }
+
+    // Make the rename or the deletion of the temporary directory durable.
     Ok(sync_parent(&partial_dir)?)
 }
 
@@ -310,6 +315,7 @@ pub(crate) fn sync_dir(path: &Path) -> Result<()> {
 
 /// Syncs the directory that holds `path`.
 pub(crate) fn sync_parent(path: &Path) -> Result<()> {
+    // The parent of a relative path with one component is the empty path, which cannot be opened.
     let parent = path.parent().filter(|path| !path.as_os_str().is_empty());
     sync_dir(parent.unwrap_or(Path::new(".")))
 }
@@ -334,7 +340,8 @@ pub(crate) fn forget_cached_pages(dir: &Path) {
     }
 }
 
-/// Evicts a file from the page cache. If that fails, the next read just gets the cached pages.
+/// Evicts a file from the page cache, on Linux only. A failure is ignored: the next read then just
+/// gets the cached pages.
 pub(crate) fn evict_from_page_cache(path: PathBuf) {
     let _file = File::open(path);
     #[cfg(target_os = "linux")]

@@ -71,8 +71,9 @@ impl WalActivity {
 
     /// Blocks until no WAL has synced for [`IDLE_TIME`], or until `deadline`.
     pub(crate) fn wait_until_idle(&self, deadline: Instant) {
-        while let Some(pause) = self.pause(Instant::now(), deadline) {
+        while let Some(pause) = self.time_to_wait(Instant::now(), deadline) {
             let mut syncs = self.syncs.lock();
+            // While a sync runs, the WALs cannot become idle before its end wakes this thread.
             match syncs.running {
                 0 => self.sync_ended.wait_for(&mut syncs, pause),
                 _ => self.sync_ended.wait_until(&mut syncs, deadline),
@@ -82,7 +83,7 @@ impl WalActivity {
 
     /// Returns how long to wait before checking again, or `None` if the WALs are idle or the
     /// deadline has passed.
-    fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
+    fn time_to_wait(&self, now: Instant, deadline: Instant) -> Option<Duration> {
         let syncs = self.syncs.lock();
         // Without a running or an earlier sync, the WALs are idle.
         let busy_until = match syncs.running {
@@ -164,7 +165,7 @@ impl Write for IncrementalFile {
     }
 }
 
-/// Copies a file into a directory.
+/// Copies a file into a directory under the same name. Syncs the copy, but not the directory.
 pub(crate) fn copy_into(file: &Path, dir: &Path) -> Result<()> {
     copy(file, &dir.join(file.file_name().unwrap_or_default()))
         .map_err(|e| Error::io("copy", file, e))
@@ -214,26 +215,29 @@ mod tests {
         let deadline = start + Duration::from_secs(3600);
 
         // No WAL has synced yet.
-        assert_eq!(wals.pause(start, deadline), None);
+        assert_eq!(wals.time_to_wait(start, deadline), None);
 
         // While one of two syncs still runs, only the deadline ends the wait.
         let first = wals.begin_sync();
         let second = wals.begin_sync();
         drop(first);
         assert_eq!(
-            wals.pause(deadline - 2 * IDLE_TIME, deadline),
+            wals.time_to_wait(deadline - 2 * IDLE_TIME, deadline),
             Some(IDLE_TIME)
         );
         assert_eq!(
-            wals.pause(deadline - IDLE_TIME / 2, deadline),
+            wals.time_to_wait(deadline - IDLE_TIME / 2, deadline),
             Some(IDLE_TIME / 2)
         );
-        assert_eq!(wals.pause(deadline, deadline), None);
+        assert_eq!(wals.time_to_wait(deadline, deadline), None);
 
         // After the last sync, the WALs stay busy for `IDLE_TIME`.
         drop(second);
-        assert!(wals.pause(start, deadline).is_some());
-        assert_eq!(wals.pause(Instant::now() + IDLE_TIME, deadline), None);
+        assert!(wals.time_to_wait(start, deadline).is_some());
+        assert_eq!(
+            wals.time_to_wait(Instant::now() + IDLE_TIME, deadline),
+            None
+        );
     }
 
     /// `/dev/null` accepts writes but fails each sync, so an error shows that a sync was attempted.

@@ -63,7 +63,9 @@ impl Presence {
         }
     }
 
-    /// Returns whether the newest WAL was replaced since the last call.
+    /// Returns whether another file has taken the place of `wal`, the newest WAL, since the last
+    /// call. Remembers the present file for the next call. Returns false if `wal` is missing or
+    /// cannot be examined.
     ///
     /// RocksDB never uses the name of a WAL twice. If the same path now leads to another file,
     /// something other than RocksDB has put it there.

@@ -133,7 +133,7 @@ impl SnapshotReference {
     }
 }
 
-/// Returns the reference to a record's data.
+/// Returns the index and term of a snapshot record, with the length and checksum of its data.
 pub(crate) fn reference_of(record: &record::SnapshotRecord) -> SnapshotReference {
     let (data_bytes, data_crc) = match &record.file {
         Some(file) => (file.data_bytes, file.data_crc),
@@ -211,6 +211,8 @@ impl SnapshotFiles {
         // The map is sorted by group and name, and the names of a group sort by index. The first
         // complete file of each group is therefore its current snapshot.
         for ((group, name), &bytes) in self.sizes.lock().iter() {
+            // An unfinished file is also listed under its final name, with size 0. That entry must
+            // not be taken for the current snapshot.
             if bytes == 0 {
                 continue;
             }
@@ -332,8 +334,9 @@ impl SnapshotDir {
         Arc::clone(&self.files)
     }
 
-    /// Declares whether the snapshots of a group are *redundant*: they only copy rows that the
-    /// store has anyway, so it keeps no further disk space free for them.
+    /// Declares whether the snapshots of a group are *redundant*: they only copy application data
+    /// that is in the database. The store keeps no extra disk space free for the next snapshot of
+    /// such a group.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn set_redundant(&self, group: u64, is_redundant: bool) {
         let mut groups = self.files.redundant_groups.lock();
@@ -344,7 +347,8 @@ impl SnapshotDir {
         }
     }
 
-    /// Returns the lock; its strong count is the number of handles that keep the directory locked.
+    /// Returns a weak reference to the directory's lock. Its strong count is the number of handles
+    /// that keep the directory locked, which is 0 for an `unlocked` directory.
     pub(crate) fn lock_handle(&self) -> Weak<Lock> {
         self.lock.as_ref().map(Arc::downgrade).unwrap_or_default()
     }
@@ -422,7 +426,7 @@ impl SnapshotDir {
         self.path.join(&file.name)
     }
 
-    /// Creates a temporary file under an unused name, and returns it with that name minus its
+    /// Creates a temporary file under an unused name. Returns its writer, and its name without the
     /// suffix.
     fn create(&self, id: SnapshotId) -> Result<(BufWriter<IncrementalFile>, String)> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
@@ -446,6 +450,8 @@ impl SnapshotDir {
                 Err(e) => return Err(Error::io("create", &path, e)),
             };
 
+            // List both names, so that the destruction of the group finds the file before and after
+            // its rename.
             let mut sizes = self.files.sizes.lock();
             sizes.insert((group, tmp_name), 0);
             sizes.insert((group, final_name), 0);
@@ -486,14 +492,15 @@ impl SnapshotDir {
         group: u64,
         kept_file: Option<&record::SnapshotFile>,
     ) {
-        let names = self.files.sizes.lock();
-        let orphans: Vec<String> = names
+        // The empty name sorts first, so the range begins at the group's first file.
+        let sizes = self.files.sizes.lock();
+        let orphans: Vec<String> = sizes
             .range((group, String::new())..)
             .take_while(|((file_group, _), _)| *file_group == group)
             .map(|((_, name), _)| name.clone())
             .filter(|name| kept_file.is_none_or(|file| file.name != *name))
             .collect();
-        drop(names);
+        drop(sizes);
 
         // The reverse order deletes a file's temporary name before its final name. Otherwise a
         // writer could rename the file between the two deletions, and both would miss it.

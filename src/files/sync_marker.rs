@@ -170,7 +170,9 @@ impl SyncMarker {
         Ok(SyncMarker { shared, syncer })
     }
 
-    /// Records that the WAL is durable up to the sequence number `sequence`.
+    /// Records that the WAL is durable up to the sequence number `sequence`, unless the marker has
+    /// reached that number already. Syncs the file under the `Strict` policy, and otherwise leaves
+    /// the sync to the background thread.
     ///
     /// The caller must have completed a sync of the WAL that began after that write (invariant 1).
     ///
@@ -246,6 +248,7 @@ impl SyncMarker {
 
 impl Drop for SyncMarker {
     fn drop(&mut self) {
+        // The background thread syncs a dirty slot before it exits.
         self.shared.state.lock().is_closing = true;
         self.shared.changed.notify_one();
 
@@ -300,7 +303,8 @@ impl MarkerFile {
             .map_err(|source| self.error("write", source))
     }
 
-    /// Makes the dirty slot durable, and directs further writes to the other slot.
+    /// Makes the dirty slot durable, and directs further writes to the other slot. A failure is
+    /// stored, so that all later calls of `check` and `record` fail too (invariant 5).
     fn sync(&self, state: &mut MarkerState) -> Result<()> {
         if let Err(source) = self.file.sync_data() {
             let failure = self.failure.get_or_init(|| source);

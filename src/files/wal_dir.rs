@@ -68,7 +68,7 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Locks the WAL directory if it is outside of the store's directory.
+/// Locks the WAL directory if it is outside of the store's directory, and otherwise returns `None`.
 ///
 /// The store's lock does not protect such WALs: a copy of the store has another lock file, but
 /// names the same WAL directory.
@@ -112,6 +112,7 @@ pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
         return Ok(false);
     };
 
+    // The subdirectory's random name identifies it even under another mount point (invariant 2).
     let name = path.file_name().unwrap_or_default();
     Ok(wanted.join(name).is_dir() || canonical(wanted).is_ok_and(|wanted| wanted.ends_with(name)))
 }
@@ -236,7 +237,7 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns the identity of the store in `dir`.
+    /// Returns the identity of the store in `dir`. A missing database is reported as corruption.
     fn of(dir: &Path) -> Result<Owner> {
         let database = dir.join(DATABASE_DIR);
         let metadata = fs::metadata(&database).map_err(|e| match e.kind() {
@@ -261,9 +262,11 @@ impl Owner {
         write_with_checksum(&wal_dir.join(OWNER_FILE), &text)
     }
 
-    /// Checks that the WALs belong to this store, and records its present path.
+    /// Checks that the WALs belong to no other store. Then writes the file `owner` if it is missing
+    /// or has an outdated path.
     fn claim(&self, wal_dir: &Path) -> Result<()> {
-        if self.check(wal_dir)?.as_ref() == Some(&self.path) {
+        let recorded_store_path = self.check(wal_dir)?;
+        if recorded_store_path.as_ref() == Some(&self.path) {
             return Ok(());
         }
         self.write(wal_dir)
@@ -281,7 +284,7 @@ impl Owner {
         };
 
         let mut lines = text.splitn(2, |byte| *byte == b'\n');
-        let id = lines.next().unwrap_or_default();
+        let recorded_id = lines.next().unwrap_or_default();
         let Some(path) = lines.next() else {
             return Err(corrupt(&file, expected, &text));
         };
@@ -291,7 +294,7 @@ impl Owner {
         // recorded path leads to a store with this id on another device, that store is the
         // original.
         let is_original = |other: Owner| other.id == self.id && other.device != self.device;
-        if id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
+        if recorded_id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
             return Ok(Some(path));
         }
 
@@ -308,13 +311,15 @@ impl Owner {
     }
 }
 
+/// Returns the corruption error for a `file` that contains `found` instead of what was `expected`.
 fn corrupt(file: &Path, expected: &str, found: &[u8]) -> Error {
     let key = file.display().to_string();
     let found = format!("{:?}", String::from_utf8_lossy(found));
     Error::corruption(CorruptionKind::Database, key, expected, found)
 }
 
-/// Returns the error for options without a `wal_dir`, although the WALs are outside, in `path`.
+/// Returns the error for an open without the option `wal_dir`, when the store has outside WALs in
+/// `path`.
 fn missing_option_error(dir: &Path, path: &Path) -> Error {
     Error(Reason::InvalidArgument {
         field: "wal_dir",
@@ -350,7 +355,8 @@ fn read_with_checksum(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
         read => read.map_err(|e| Error::io("read", file, e))?,
     };
 
-    let text_len = bytes.len().saturating_sub(checksum_line(b"").len());
+    let checksum_line_len = checksum_line(b"").len();
+    let text_len = bytes.len().saturating_sub(checksum_line_len);
     let (text, checksum) = bytes.split_at(text_len);
     if checksum != checksum_line(text) {
         return Err(corrupt(file, expected, &bytes));

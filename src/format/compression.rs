@@ -24,6 +24,7 @@ pub(crate) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
 
+    // Without an explicit length, LZ4 reads the length from the first four bytes.
     let data = lz4::block::decompress(compressed, None).ok()?;
     (data.len() == len).then_some(data)
 }

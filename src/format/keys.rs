@@ -170,7 +170,7 @@ pub(crate) fn meta_buf(group: u64, meta: Meta) -> KeyBuf {
     key
 }
 
-/// Returns the key of an entry.
+/// Returns the key of an entry, without a segment number.
 pub fn entry(group: u64, index: u64) -> Vec<u8> {
     entry_buf(group, index).to_vec()
 }
@@ -213,7 +213,8 @@ pub(crate) fn set_segment(bytes: &mut [u8], group: u64, segment: u64) {
     }
 }
 
-/// Returns whether [`set_segment`] would change these bytes.
+/// Returns whether the entry key at the end of `bytes` has a segment number other than `segment`.
+/// Returns false for group 0, whose keys have no segment number.
 #[inline]
 pub(crate) fn has_other_segment(bytes: &[u8], group: u64, segment: u64) -> bool {
     let key = bytes.last_chunk::<SEGMENT_KEY_LEN>();
@@ -311,7 +312,8 @@ fn prefix_range(prefix: Vec<u8>) -> Range<Vec<u8>> {
     prefix..end
 }
 
-/// Returns the prefix of group `id`. No key of this or a higher group sorts before it.
+/// Returns the key prefix of group `id`, which is empty for group 0. No key of this or a higher
+/// group sorts before it.
 pub fn group_floor(id: u64) -> Vec<u8> {
     let mut key = KeyBuf::new();
     put_prefix(&mut key, id);
@@ -331,7 +333,8 @@ pub enum Key<'a> {
     Metadata(u64, &'a [u8]),
 }
 
-/// Parses a key. Returns `None` if the store writes no such key.
+/// Parses a key. Returns `None` for an unknown key, and also for the key of an extent and for a key
+/// that begins with a segment number.
 pub fn parse(key: &[u8]) -> Option<Key<'_>> {
     if key == FORMAT {
         return Some(Key::Format);

@@ -337,7 +337,8 @@ const fn kind_of(meta: Meta) -> u8 {
     }
 }
 
-/// Returns the checksum of a record (invariant 1).
+/// Returns the CRC-32C over a record's `prefix` (format, kind and flags), the group id and index
+/// from its key, and its payload (invariant 1).
 #[inline(always)]
 fn checksum(prefix: [u8; CRC_OFFSET], group: u64, index: u64, payload: &[u8]) -> u32 {
     let mut head = [0; CRC_OFFSET + 16];
@@ -348,7 +349,7 @@ fn checksum(prefix: [u8; CRC_OFFSET], group: u64, index: u64, payload: &[u8]) ->
     crc::append(crc::append(0, &head), payload)
 }
 
-/// Returns the record that [`append_envelope`] encodes.
+/// Encodes a record whose key has no index into a new vector: the envelope, and then `payload`.
 fn encode_envelope(kind: u8, group: u64, payload: &impl Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(ENVELOPE_LEN + payload.encoded_len());
     append_envelope(kind, group, payload, &mut out);
@@ -366,6 +367,7 @@ fn append_envelope(kind: u8, group: u64, payload: &impl Message, out: &mut Vec<u
     let encoded = payload.encode(out);
     debug_assert!(encoded.is_ok(), "encoding to a vector cannot fail");
 
+    // Fill in the checksum. The envelope was appended above, so neither lookup can fail.
     let record = out.get_mut(start..).unwrap_or_default();
     if let Some((head, payload)) = record.split_first_chunk_mut::<ENVELOPE_LEN>() {
         let crc = checksum(prefix, group, NO_INDEX, payload).to_be_bytes();
@@ -380,10 +382,10 @@ struct VerifiedRecord<'a> {
     payload: &'a [u8],
 }
 
-/// Verifies the checksum and the format version of a record. `group` and `index` come from the
-/// record's key (invariant 1).
+/// Verifies the checksum and the format version of a record, and returns its kind, flags and
+/// payload. `group` and `index` come from the record's key (invariant 1).
 #[inline(always)]
-fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<VerifiedRecord<'_>, Corruption> {
+fn verify_envelope(bytes: &[u8], group: u64, index: u64) -> Result<VerifiedRecord<'_>, Corruption> {
     let Some((&[format, kind, f0, f1, c0, c1, c2, c3], payload)) =
         bytes.split_first_chunk::<ENVELOPE_LEN>()
     else {
@@ -420,8 +422,8 @@ fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<VerifiedRecord<
 }
 
 /// Verifies a record, which must be of this kind and have no flags, and returns its payload.
-fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Corruption> {
-    let record = open_envelope(bytes, group, index)?;
+fn verified_payload(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Corruption> {
+    let record = verify_envelope(bytes, group, index)?;
     if record.kind != kind || record.flags != 0 {
         let found = format!("kind {:#04x}, flags {:#06x}", record.kind, record.flags);
         return Err(Corruption::new(
@@ -440,7 +442,7 @@ fn decode_envelope<M: Message + Default>(
     group: u64,
     index: u64,
 ) -> Result<M, Corruption> {
-    let payload = open_kind(bytes, kind, group, index)?;
+    let payload = verified_payload(bytes, kind, group, index)?;
     M::decode(payload).map_err(|e| Corruption::new("a protobuf message", e.to_string()))
 }
 
@@ -513,8 +515,8 @@ impl EncodedIndex {
         Self::new(group, Meta::HardState, fields)
     }
 
-    /// Encodes an [`UncommitIndex`]. It has only one field, and the zeros for the others are
-    /// omitted.
+    /// Encodes an [`UncommitIndex`]. The record has only one field. The other two are passed as 0,
+    /// which protobuf does not encode.
     #[inline(always)]
     pub(crate) fn uncommit(group: u64, uncommit_index: u64) -> Self {
         Self::new(group, Meta::UncommitIndex, [uncommit_index, 0, 0])
@@ -527,6 +529,7 @@ impl EncodedIndex {
         let mut bytes = [0; ENCODED_INDEX_LEN_MAX];
         let mut len = ENVELOPE_LEN;
         let mut push = |byte| {
+            // The buffer fits three fields of the greatest length, so no byte is dropped.
             if let Some(target) = bytes.get_mut(len) {
                 *target = byte;
             }
@@ -585,7 +588,7 @@ pub fn decode_metadata<'a>(
     name: &[u8],
     bytes: &'a [u8],
 ) -> Result<&'a [u8], Corruption> {
-    open_kind(bytes, KIND_METADATA, group, index_of_name(name))
+    verified_payload(bytes, KIND_METADATA, group, index_of_name(name))
 }
 
 /// Encodes the extent of a group that begins at index `first`.
@@ -749,13 +752,14 @@ impl<'a> EntryPayload<'a> {
     }
 }
 
-/// Verifies an encoded entry and returns its parts without copying them.
+/// Verifies an encoded entry and returns its parts. They borrow from `bytes`, except for compressed
+/// data, which is decompressed into a new buffer.
 ///
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid entry of this group and index.
 #[inline(always)]
 pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>, Corruption> {
-    let record = open_envelope(bytes, group, index)?;
+    let record = verify_envelope(bytes, group, index)?;
 
     let Some(entry_type) = record.kind.checked_sub(KIND_ENTRY).and_then(entry_type_of) else {
         return Err(Corruption::new(

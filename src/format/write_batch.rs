@@ -78,7 +78,8 @@ impl PutTag {
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {
-    /// Returns the position in a put at which its key ends.
+    /// Returns the position in a put at which its key ends. Call this only for the key of an entry,
+    /// which is short enough for the position to fit in a byte.
     #[inline]
     pub(crate) fn key_end(&self) -> u8 {
         debug_assert!(
@@ -267,21 +268,23 @@ impl BatchEncoder {
         }
     }
 
-    /// Returns the group of each listed change.
+    /// Returns the group of each change that `list_state` or `list_entries` has noted. A group can
+    /// occur more than once.
     #[cfg(any(test, feature = "tools"))]
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
         let states = self.states.iter().map(|change| change.group);
         states.chain(self.entries.iter().map(|change| change.group))
     }
 
-    /// Returns an encoder that begins with the records of an encoded batch.
+    /// Returns an encoder that begins with the records of a batch in RocksDB's format.
     pub(crate) fn of(batch: &[u8]) -> Self {
         let mut changes = BatchEncoder::with_capacity(batch.len());
         changes.append(batch);
         changes
     }
 
-    /// Adds the records of an encoded batch.
+    /// Adds the records of a batch in RocksDB's format. They are not parsed, so the lists of
+    /// changed states and entries stay as they are.
     pub(crate) fn append(&mut self, batch: &[u8]) {
         if let Some((header, records)) = batch.split_first_chunk::<HEADER_LEN>() {
             self.count += count_of(header);
@@ -289,7 +292,8 @@ impl BatchEncoder {
         }
     }
 
-    /// Counts range deletions of the application, which the caller adds with its other records.
+    /// Adds `count` to the batch's number of range deletions, which the store limits per memtable.
+    /// This adds no record: the caller appends the application's range deletions separately.
     pub(crate) fn count_range_deletions(&mut self, count: u32) {
         self.range_deletions += count;
     }
@@ -311,7 +315,7 @@ impl BatchEncoder {
         self.bytes.shrink_to_fit();
     }
 
-    /// Completes the batch.
+    /// Writes the count of records to the header, and returns the immutable batch.
     #[inline]
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
@@ -514,6 +518,8 @@ impl<'a> BatchJoiner<'a> {
             return;
         };
 
+        // All keys of the change have the same length. Each put thus consists of `key_end` bytes up
+        // to the end of its key, and then a length-prefixed value.
         let mut unread_puts = cursor.batch.get(change.place.clone()).unwrap_or_default();
         while let Some(put_key) = unread_puts.split_off(..usize::from(key_end)) {
             if keys::has_other_segment(put_key, change.group, segment) {
@@ -547,7 +553,8 @@ impl<'a> BatchJoiner<'a> {
 
     /// Returns the batch in RocksDB's format.
     pub(crate) fn bytes(&mut self) -> &[u8] {
-        // If nothing was copied, the buffer is empty, and the source batch has the right count.
+        // If nothing was copied, `set_count` does nothing to the empty buffer. The result is then a
+        // single unchanged batch, whose header already has the right count.
         set_count(self.bytes, self.count);
         self.uncopied.unwrap_or(self.bytes)
     }

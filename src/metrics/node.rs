@@ -28,6 +28,7 @@ pub(crate) struct NodeMetrics {
 }
 
 impl NodeMetrics {
+    /// Registers the gauges of a node. Each counter is registered at its first use.
     pub(crate) fn new(group: u64, node: u64) -> Self {
         let labels = vec![
             Label::new("group", group.to_string()),
@@ -68,23 +69,28 @@ impl NodeMetrics {
         }
     }
 
+    /// Counts a request that has ended. `NODE_OUTCOMES` lists the values of `kind`.
     pub(crate) fn count_outcome(&mut self, kind: &'static str) {
         self.count(NODE_OUTCOMES, Some(kind));
     }
 
+    /// Counts a refused request. `NODE_REFUSALS` lists the values of `kind`.
     pub(crate) fn count_refusal(&mut self, kind: &'static str) {
         self.count(NODE_REFUSALS, Some(kind));
     }
 
+    /// Counts a snapshot that was created, sent or restored, as `kind` says.
     pub(crate) fn count_snapshot(&mut self, kind: &'static str) {
         self.count(NODE_SNAPSHOTS, Some(kind));
     }
 
+    /// Counts intervals of the log whose digests this node has compared with another member's.
     pub(crate) fn count_compared_intervals(&mut self, intervals: u64) {
         self.add(NODE_COMPARED_INTERVALS, None, intervals);
     }
 
-    /// Counts a failed comparison with `member`. `first` has the indexes of the first such failure.
+    /// Counts a comparison in which the digest of `member` differed from this node's. Also sets two
+    /// gauges to `first`, the log indexes of the earliest such comparison with that member.
     pub(crate) fn count_difference(&self, member: u64, first: &RangeInclusive<u64>) {
         let mut labels = self.labels.clone();
         labels.push(Label::new("member", member.to_string()));
@@ -100,8 +106,8 @@ impl NodeMetrics {
         self.add(metric, kind, 1);
     }
 
-    /// Adds `amount` to the counter of `metric` with the label `kind`, if it has one. The first use
-    /// registers the counter.
+    /// Adds `amount` to a counter. If `kind` is given, it is a further label of the counter. The
+    /// first use registers the counter.
     fn add(&mut self, metric: Metric, kind: Option<&'static str>, amount: u64) {
         let register = || {
             let mut labels = self.labels.clone();

@@ -23,6 +23,8 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`]: the group's records are corrupt or contradict each other.
     /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
     pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
+        // Refuse a call from a write's callback. The open waits for a pending destruction of the
+        // group, which the callback's own thread has to acknowledge.
         self.inner.commits.check_thread()?;
 
         let group = self.inner.groups.get(id, || {
@@ -38,7 +40,7 @@ impl RaftStore {
                 fetches: RwLock::new(None),
                 producer: RwLock::new(None),
                 has_producer: AtomicBool::new(false),
-                producing: Arc::default(),
+                has_snapshot_request: Arc::default(),
                 snapshot_warnings: Mutex::default(),
             })
         })?;
@@ -82,14 +84,15 @@ impl RaftStore {
     ///   synced, and the store is closed when the last of them is dropped.
     /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
     pub fn close(self) -> Result<()> {
-        // Note the value that the counter of writes will have after the sync, which itself counts
-        // as a write. A higher value further down reveals a write that the sync may have missed.
+        // The sync itself counts as one write. If the counter later exceeds this value, another
+        // handle has made a write that the sync may have missed.
         let synced_writes = self.stats().writes + 1;
         self.sync()?;
         self.inner.db.wal.check_presence()?;
 
-        // Count the other handles for the error. Each handle of a group contains one of the store.
-        // The lock of the snapshot directory is held by the store and by each staged snapshot.
+        // Count the other handles for the error. Each handle of a group contains a handle of the
+        // store, so `other_handles` includes `group_handles`. The lock of the snapshot directory
+        // has one reference from the store, and one from each staged snapshot.
         let inner = self.inner;
         let snapshot_lock = inner.snapshots.lock_handle();
         let other_handles = Arc::strong_count(&inner) - 1;

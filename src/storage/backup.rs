@@ -78,7 +78,8 @@ impl RaftStore {
 
     /// Copies the store to a temporary directory and verifies the copy, which then becomes `dir`.
     fn create_backup(&self, dir: &Path) -> Result<()> {
-        // This refuses a borrowed database, which has no sync marker.
+        // Only a store with its own database can be backed up. `synced` reads the sync marker, and
+        // so fails for a database that the application has opened.
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
 
@@ -87,6 +88,7 @@ impl RaftStore {
                 .copy_to(partial)
                 .and_then(|()| complete_backup(partial));
 
+            // A failed copy is deleted, so make the error name the store's own files.
             result.map_err(|mut error| {
                 let database = self.inner.db.families.path();
                 let snapshots = self.inner.snapshots.path();
@@ -134,34 +136,34 @@ impl RaftStore {
 
         // Files that can be hard-linked take no space. Try that with a file that each of the two
         // directories always has.
-        let mut bytes = 0;
+        let mut copied_bytes = 0;
         if !can_link(&self.inner.db.families.path().join("CURRENT"), dir)? {
-            bytes += usage.log_bytes + usage.application_bytes;
+            copied_bytes += usage.log_bytes + usage.application_bytes;
         }
         if !can_link(&self.inner.snapshots.path().join(LOCK_FILE), dir)? {
-            bytes += usage.snapshot_bytes;
+            copied_bytes += usage.snapshot_bytes;
         }
 
         // Check that the WALs fit too, but set no space aside for them yet. They may still grow, so
         // each WAL gets its own reservation when it is copied.
         let space = &self.inner.db.space;
-
-        drop(space.reserve_for_backup(dir, bytes + usage.wal_bytes)?);
-        space.reserve_for_backup(dir, bytes)
+        drop(space.reserve_for_backup(dir, copied_bytes + usage.wal_bytes)?);
+        space.reserve_for_backup(dir, copied_bytes)
     }
 
-    /// Creates the directory `dir`, and copies the files of the store to it.
+    /// Creates the directory `dir`, and copies the database, the sync marker and the snapshot files
+    /// to it. Syncs all submitted writes first, so that the copy includes them.
     fn copy_to(&self, dir: &Path) -> Result<()> {
         make_dir(dir)?;
         let _reservation = self.reserve_space(dir)?;
 
         // Read the sync marker before the copy, so that it covers no write that the copy lacks.
         self.inner.commits.barrier(Sync::Force)?;
-        let synced = self.inner.db.wal.synced()?;
+        let marker_record = self.inner.db.wal.synced()?;
 
         // Keep the store from deleting snapshot files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
-        self.inner.db.checkpoint(dir, &synced)?;
+        self.inner.db.checkpoint(dir, &marker_record)?;
         // Restrict access to the database. RocksDB may have created its directory, and the backup
         // may end up in a directory that other users can read.
         make_private(&dir.join(DATABASE_DIR))?;
@@ -172,7 +174,8 @@ impl RaftStore {
     }
 }
 
-/// Verifies the new copy of a store, and marks it as a backup.
+/// Turns the new copy of a store into a backup: cuts off its torn writes, deletes the snapshot
+/// files that it does not refer to, verifies it, and creates the file that marks a backup.
 fn complete_backup(dir: &Path) -> Result<()> {
     let db = Db::open_checkpoint(dir)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
@@ -187,6 +190,7 @@ fn complete_backup(dir: &Path) -> Result<()> {
 /// Verifies the logs and snapshots of all groups, and the application's data.
 fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     for group in db.records.groups_with_any_record()? {
+        // A full load decodes every entry and reads the whole snapshot. Only its errors matter.
         recovery::load(db, snapshots, group, Depth::Full)?;
     }
     db.health.scrub_application()
@@ -242,7 +246,8 @@ pub(crate) fn check_restored(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies a backup to the temporary directory `partial`, and makes it a store with a new id.
+/// Copies a backup to the temporary directory `partial`, verifies the copy, and makes it a store
+/// with a new id.
 fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     if !classify(backup)?.has_store(backup)? {
         let reason = format!("{} holds no backup; correct the path", backup.display());
@@ -250,7 +255,7 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     }
 
     // The source may also be an ordinary store. The lock ensures that it is and stays closed.
-    let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
+    let _source_lock = Lock::shared(&backup.join(LOCK_FILE))?;
     copy_store(backup, partial)?;
     check_copy(partial).map_err(|mut error| {
         replace_path_in_error(&mut error, partial, backup);
@@ -262,8 +267,8 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     sync_dir(partial)
 }
 
-/// Verifies the copy of a backup. This has to precede the new identity, which replaces the sync
-/// marker and with it the evidence of a shortened WAL.
+/// Verifies the copy of a backup. Call this before `renew_identity`, which replaces the sync
+/// marker: only the old marker can show that the WAL has lost its end.
 fn check_copy(dir: &Path) -> Result<()> {
     let db = offline::open(dir, offline::lock(dir)?)
         .map_err(|error| lost_writes_to_corruption(error, dir))?;
@@ -278,6 +283,7 @@ fn lost_writes_to_corruption(error: Error, dir: &Path) -> Error {
         return error;
     };
 
+    // If no WAL can be listed, the error names the directory of the database.
     let mut place = dir.join(DATABASE_DIR);
     if let Some((_, newest)) = wal_files::list(&place).unwrap_or_default().pop() {
         place = newest;

@@ -32,10 +32,14 @@ use crate::rocks::records::application::{ApplicationChange, IterateBounds, KeyRa
 #[must_use = "nothing is written before `write` is called"]
 pub struct Batch<'a> {
     log: &'a Arc<RaftLog>,
+    /// Whether a received snapshot contains its data, or only a reference to a file.
     payload: SnapshotPayload,
-    has_producer: &'a AtomicBool,
+    /// Whether the group has a `SnapshotProducer`, which allows compacting past the snapshot.
+    has_snapshot_producer: &'a AtomicBool,
+    /// The parts added so far. Those that a plain append lacks are boxed in its `rare_parts`.
     write: Write<'a>,
-    /// Whether the batch may change the families that its group owns.
+    /// Whether the batch may change the column families that its group has claimed for a
+    /// `RowMachine`.
     is_family_owner: bool,
     /// A received snapshot, which [`Batch::prepare`] adds to `write`.
     snapshot: Option<&'a Snapshot>,
@@ -48,17 +52,18 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
+    /// Returns an empty batch for the group of `log`.
     #[inline]
     pub(super) fn new(
         log: &'a Arc<RaftLog>,
         payload: SnapshotPayload,
-        has_producer: &'a AtomicBool,
+        has_snapshot_producer: &'a AtomicBool,
         is_family_owner: bool,
     ) -> Self {
         Batch {
             log,
             payload,
-            has_producer,
+            has_snapshot_producer,
             write: Write::default(),
             is_family_owner,
             snapshot: None,
@@ -96,8 +101,8 @@ impl<'a> Batch<'a> {
         self.add_ready_parts(entries, hard_state)
     }
 
-    /// Adds entries and a hard state, and marks the write as one that raft-rs has made. Such a
-    /// write may replace entries without a conflict.
+    /// Adds entries and a hard state, and marks the write as coming from a `Ready`. The store lets
+    /// such a write replace the end of the log even if the new entries do not conflict with it.
     #[inline]
     fn add_ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
         self.write.is_ready = true;
@@ -107,7 +112,8 @@ impl<'a> Batch<'a> {
         self.append(entries)
     }
 
-    /// Creates a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
+    /// Creates a group: adds a snapshot at index 1 and term 1 with the first configuration and
+    /// `data`. See [`bootstrap`](crate::RaftMachineStorage::bootstrap) for the rules.
     pub fn bootstrap(mut self, conf_state: impl Into<ConfState>, data: &'a [u8]) -> Self {
         self.bootstrap = Some(data);
         self.initialize(conf_state)
@@ -126,7 +132,8 @@ impl<'a> Batch<'a> {
     /// Adds the first configuration of the group. The write fails with [`ErrorKind::AlreadyExists`]
     /// if the group has a configuration or a log.
     pub(super) fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
-        self.write.rare_parts().initialize = Some(Box::new((&conf_state.into()).into()));
+        let conf_state: ConfState = conf_state.into();
+        self.write.rare_parts().initialize = Some(Box::new((&conf_state).into()));
         self
     }
 
@@ -138,7 +145,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Adds the file that the received snapshot refers to.
+    /// Adds the file with the data of the received snapshot, under `SnapshotPayload::Reference`.
+    /// The batch must also contain that snapshot, through `ready` or `apply_snapshot`.
     pub fn staged_snapshot(mut self, staged: StagedSnapshot) -> Self {
         self.staged = Some(Box::new(staged));
         self
@@ -170,8 +178,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Records the applied index and the configuration at this index, as the
-    /// [method of the storage](crate::RaftMachineStorage::set_applied_and_conf_state) does.
+    /// Records the applied index and the configuration at this index, as the [method of the
+    /// storage](crate::RaftMachineStorage::set_applied_and_conf_state) does. Logs a warning if
+    /// `applied` passes a configuration change but the members stay the same.
     pub fn set_applied_and_conf_state(mut self, applied: u64, conf_state: &ConfState) -> Self {
         let conf_state = conf_state.into();
         self.log.warn_of_unchanged_members(applied, &conf_state);
@@ -186,9 +195,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index
-    /// passes a configuration change that no
-    /// [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state) covers.
+    /// Records the applied index. To move it past a configuration change, use
+    /// [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state); otherwise the write fails
+    /// with [`ErrorKind::InvalidInput`].
     pub fn set_applied(mut self, index: u64) -> Self {
         self.write.rare_parts().applied = Some(index);
         self
@@ -200,7 +209,7 @@ impl<'a> Batch<'a> {
     /// The write fails with [`ErrorKind::InvalidInput`] if `to` is past `applied + 1`, or `to - 1`
     /// past the stored snapshot and no producer is registered.
     pub fn compact(mut self, to: u64) -> Self {
-        let has_producer = self.has_producer.load(Ordering::Acquire);
+        let has_producer = self.has_snapshot_producer.load(Ordering::Acquire);
         self.write.rare_parts().compact = Some(Compact { to, has_producer });
         self
     }
@@ -248,8 +257,9 @@ impl<'a> Batch<'a> {
     /// nothing.
     ///
     /// The deletion covers the earlier puts of this batch, but not the later ones. Each range slows
-    /// reads down until the next flush, and 512 of them cause one, so delete few keys one by one.
-    /// Overlapping ranges cost the most: trim a queue with `previous..next`, not with `..next`.
+    /// reads down until the next flush, and 512 ranges cause a flush, so prefer `delete` for a
+    /// small number of keys. Overlapping ranges cost the most: trim a queue with `previous..next`,
+    /// not with `..next`.
     ///
     /// After [`open_with_db`](crate::RaftStore::open_with_db), the write fails with
     /// [`ErrorKind::InvalidInput`], because the family may order its keys in another way.
@@ -259,7 +269,8 @@ impl<'a> Batch<'a> {
 
     /// Adds a change of one of the application's column families.
     pub(crate) fn change_rows(mut self, family: String, change: RowChange) -> Self {
-        // The families of a running `RowMachine` refuse each write that does not name their owner.
+        // A running `RowMachine` claims its column families for its group. They then accept only
+        // writes that name this group as `family_owner`.
         if self.is_family_owner {
             self.write.rare_parts().family_owner = Some(self.log.group());
         }
@@ -293,8 +304,9 @@ impl<'a> Batch<'a> {
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
 
-        // If readers may see this write before it is durable, other writes of the group need not
-        // wait for its sync. A new group, however, must not be visible that early.
+        // `submit_and_wait` shows the write to readers and unlocks the group before the sync, so
+        // that other writes need not wait. `write` keeps the group locked. A new group must not be
+        // visible before it is durable.
         if self.write.may_be_visible_early() && !self.may_create_group_by_metadata() {
             return self.log.submit_and_wait(self.write);
         }
@@ -402,7 +414,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Submits as [`submit_unchecked`](Self::submit_unchecked) does, for a node that submits
-    /// further writes before this one is durable.
+    /// further writes before this one is durable. When the group commit counts the callers that may
+    /// share the next sync, all such writes of a group count as one caller.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn submit_pipelined(
         mut self,
@@ -447,9 +460,11 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds the first snapshot of a new group, at index 1 and term 1. The write keeps its initial
-    /// configuration too, so that it fails unless the group is empty.
+    /// Adds the first snapshot of a new group, at index 1 and term 1. Refuses an invalid or joint
+    /// configuration.
     fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
+        // `bootstrap` has set `initialize`, so the default is never used. The field stays set,
+        // because it makes the write fail unless the group is empty.
         let members = self.write.rare_parts().initialize.as_deref();
         let members = members.cloned().unwrap_or_default();
         check_members(&members)?;

@@ -94,7 +94,7 @@ impl RaftStore {
         }
     }
 
-    /// Reads all SST files of the application's column families.
+    /// Verifies all SST files of the application's column families by reading them.
     ///
     /// # Errors
     /// A file is corrupt, or cannot be read.

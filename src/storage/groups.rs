@@ -48,7 +48,8 @@ impl<G> Groups<G> {
         }
     }
 
-    /// Returns the group `id`. If it is not open yet, calls `open` and keeps the result.
+    /// Returns the group `id`. If it is not open yet, calls `open` and keeps the result. Waits
+    /// while another thread opens or destroys this group.
     pub(super) fn get(&self, id: u64, open: impl FnOnce() -> Result<G>) -> Result<Arc<G>> {
         let _claim = self.claim([id].into());
         let open_group = self.open.lock().get(&id).cloned();

@@ -27,23 +27,26 @@ impl RaftStore {
     /// until the result is dropped. For tests.
     #[must_use]
     pub fn pause_reclaiming(&self) -> impl Sized {
+        // A backup holds this lock for its RocksDB checkpoint, and so does the background work
+        // while it drops, moves or rewrites SST files.
         self.inner.db.space.compactions.checkpoint.lock()
     }
 
-    /// Waits until the store has freed the space that it can for its last refused write. For tests
-    /// whose simulated time is faster than the store's threads.
+    /// Waits for the background work that frees disk space after a refused write. This is for tests
+    /// whose simulated time runs faster than the store's threads.
     pub fn wait_for_reclaiming(&self) {
         self.inner.db.space.wait_for_reclaiming();
     }
 
-    /// Leaves all later submitted writes unsynced until a call blocks behind them, as
-    /// [`sync`](Self::sync) does. For tests.
+    /// Delays the syncs of all writes that are submitted from now on, until a blocking call such as
+    /// [`sync`](Self::sync) has to wait for them. For tests.
     pub fn hold_syncs(&self) {
         self.inner.commits.hold_syncs();
     }
 
-    /// Lets the first `writes` of [`Stats::writes`](crate::Stats::writes) complete despite
-    /// [`hold_syncs`](Self::hold_syncs). For tests.
+    /// Lets the first `writes` writes since the open be synced despite
+    /// [`hold_syncs`](Self::hold_syncs). [`Stats::writes`](crate::Stats::writes) has the present
+    /// count. For tests.
     pub fn allow_syncs_through(&self, writes: u64) {
         self.inner.commits.allow_syncs_through(writes);
     }

@@ -36,6 +36,7 @@ enum Expected {
 }
 
 impl Expected {
+    /// Returns what the open does if it finds no store.
     fn if_missing(self) -> IfMissing {
         match self {
             Expected::Existing => IfMissing::Refuse,
@@ -223,8 +224,8 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
 
     // The database is a subdirectory of the store.
     let store_dir = db.families.path().parent().unwrap_or(dir);
-    let default = default_snapshot_dir(store_dir);
-    let snapshots = open_snapshot_dir(&db, &options, default)?;
+    let default_dir = default_snapshot_dir(store_dir);
+    let snapshots = open_snapshot_dir(&db, &options, default_dir)?;
     RaftStore::start(db, snapshots, options)
 }
 
@@ -256,7 +257,8 @@ fn open_borrowed(
     options.validate()?;
     check_borrowed_options(&rocks, &options)?;
 
-    // The database may be that of a backup, whose mark is in the parent directory.
+    // The caller may have opened the database inside a backup. The file that marks a backup is in
+    // the parent directory of its database.
     if let Some(parent) = rocks.path().parent() {
         check_restored(parent)?;
     }
@@ -374,7 +376,9 @@ fn check_snapshot_dir_differs(options: &StoreOptions, store: &Path) -> Result<()
     Ok(())
 }
 
-/// Fails if the configured snapshot directory holds data with which it cannot be shared.
+/// Fails if the configured snapshot directory holds another program's log or database, or is a part
+/// of another store. `store` is the directory of this store, whose own subdirectories for the
+/// database and the snapshots are accepted.
 fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {
     match &options.snapshot_dir {
         Some(dir) => contents::check_option_dir("snapshot_dir", dir, store),
@@ -382,7 +386,8 @@ fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()
     }
 }
 
-/// Opens the configured snapshot directory, or else `default`.
+/// Creates and locks the configured snapshot directory, or else `default`. In a configured
+/// directory, also writes the store's id to `OWNER_FILE`.
 ///
 /// A store deletes the snapshot files that none of its records refers to. It must therefore refuse
 /// a configured directory whose files belong to another store.
@@ -392,8 +397,8 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
     };
 
     let id = format!("{:032x}\n", u128::from_be_bytes(db.records.store_id()?));
-    let owner = dir.join(OWNER_FILE);
-    if std::fs::read(&owner).is_ok_and(|found| found == id.as_bytes()) {
+    let owner_file = dir.join(OWNER_FILE);
+    if std::fs::read(&owner_file).is_ok_and(|found| found == id.as_bytes()) {
         return SnapshotDir::open(dir);
     }
 
@@ -418,7 +423,7 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
 
     let snapshots = SnapshotDir::open(dir)?;
     // A failure to record the owner is only logged, so that a full disk cannot prevent the open.
-    if let Err(e) = write_whole(&owner, ".tmp", id.as_bytes()) {
+    if let Err(e) = write_whole(&owner_file, ".tmp", id.as_bytes()) {
         log::warn!("the snapshot directory does not name its store: {e}");
     }
     Ok(snapshots)

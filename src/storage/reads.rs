@@ -27,7 +27,7 @@ impl raft::Storage for RaftMachineStorage {
     /// node reads its states with [`hard_state`](RaftMachineStorage::hard_state) and
     /// [`conf_state`](RaftMachineStorage::conf_state), which never wait.
     fn initial_state(&self) -> raft::Result<RaftState> {
-        self.wait_until_durable().map_err(to_raft)?;
+        self.wait_until_durable().map_err(to_raft_error)?;
         Ok(RaftState::new(self.hard_state(), self.conf_state()))
     }
 
@@ -63,6 +63,7 @@ impl raft::Storage for RaftMachineStorage {
 
         match result {
             Ok(Some(entries)) => Ok(entries),
+            // A background thread is reading the entries, and will call `on_fetched`.
             Ok(None) => Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)),
             Err(e)
                 if e.is_corruption()
@@ -74,12 +75,12 @@ impl raft::Storage for RaftMachineStorage {
             Err(Error(Reason::Unavailable { index, last })) => {
                 panic!("entries [{low}, {high}) reach {index}, past the last index {last}")
             }
-            Err(e) => Err(to_raft(e)),
+            Err(e) => Err(to_raft_error(e)),
         }
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        self.term_at(index).map_err(to_raft)
+        self.term_at(index).map_err(to_raft_error)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -96,6 +97,8 @@ impl raft::Storage for RaftMachineStorage {
     ///
     /// A snapshot whose configuration lacks the node `to` counts as missing, because that node
     /// would ignore it. With `to` 0 the configuration is not checked.
+    ///
+    /// If there is no usable snapshot, the call also asks the `SnapshotProducer` for a new one.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let index_min = request_index.max(self.group.snapshot_index_min(to));
 
@@ -113,7 +116,8 @@ impl raft::Storage for RaftMachineStorage {
 }
 
 impl Group {
-    /// Returns entries for a follower; `None` while another thread fetches them.
+    /// Returns entries for a follower, preferably from the cache or from a completed background
+    /// read. Returns `None` if the read is deferred to the background thread.
     fn entries_to_send(
         &self,
         fetches: &Arc<Fetches>,
@@ -134,6 +138,7 @@ impl Group {
                 return Ok(None);
             }
             FetchOutcome::Entries(entries) => {
+                // The fetched entries are unusable if a write has replaced them since.
                 if let Some(entries) = log.take_fetched(entries, low, high, max_size)? {
                     return Ok(Some(entries));
                 }
@@ -149,8 +154,9 @@ impl Group {
     fn snapshot_index_min(&self, to: u64) -> u64 {
         self.log.state(|state| match &state.snapshot {
             // The node would ignore the stored snapshot, so it needs one that names it.
-            Some(stored) if !is_receiver(&stored.conf_state, to) => {
-                if is_receiver(&state.conf_state, to) {
+            Some(stored) if !is_accepted_by(&stored.conf_state, to) => {
+                if is_accepted_by(&state.conf_state, to) {
+                    // The configuration at the applied index already names the node.
                     state.applied
                 } else {
                     // The change that adds the node comes after the stored applied index.
@@ -162,8 +168,9 @@ impl Group {
         })
     }
 
-    /// Returns the stored snapshot in the form `payload`, unless it is older than `index_min` or
-    /// its configuration lacks the node `to`.
+    /// Returns the stored snapshot, with either its data or a reference, as `payload` selects.
+    /// Returns `None` if there is no snapshot, if it is older than `index_min`, or if its
+    /// configuration lacks the node `to`.
     fn snapshot_for(
         &self,
         to: u64,
@@ -172,7 +179,7 @@ impl Group {
     ) -> Result<Option<Snapshot>> {
         let log = &self.log;
         let is_suitable = |record: &SnapshotRecord| {
-            record.index >= index_min && is_receiver(&record.conf_state, to)
+            record.index >= index_min && is_accepted_by(&record.conf_state, to)
         };
         if !log
             .snapshot_record()
@@ -203,7 +210,8 @@ impl Group {
         Ok(Some(snapshot))
     }
 
-    /// Returns whether `snapshot` is the stored one, with the same and readable data.
+    /// Returns whether the stored snapshot has the same metadata and data as `snapshot`. Returns
+    /// false if the stored data cannot be read.
     pub(super) fn has_snapshot(&self, snapshot: &Snapshot, payload: SnapshotPayload) -> bool {
         let stored_metadata = self.log.snapshot_record().as_deref().map(metadata_of);
         if stored_metadata.as_ref() != Some(snapshot.get_metadata()) {
@@ -235,34 +243,35 @@ impl Group {
 }
 
 impl RaftMachineStorage {
-    /// Asks the producer for a snapshot, unless it is making one. Warns if there is no producer.
+    /// Asks the producer for a snapshot at `index` or later for the node `to`, unless an earlier
+    /// request still exists. Logs a warning if there is no producer.
     fn request_snapshot(&self, index: u64, to: u64) {
         let Some(producer) = self.group.producer.read().clone() else {
             self.group.warn_of_missing_snapshot(index, to);
             return;
         };
 
-        let was_producing = self.group.producing.swap(true, Ordering::AcqRel);
-        if !was_producing {
+        let was_requested = self.group.has_snapshot_request.swap(true, Ordering::AcqRel);
+        if !was_requested {
             producer.request(SnapshotRequest {
                 storage: self.clone(),
                 index,
                 to,
-                producing: Arc::clone(&self.group.producing),
+                has_snapshot_request: Arc::clone(&self.group.has_snapshot_request),
             });
         }
     }
 }
 
-/// Returns whether the node `to` accepts a snapshot with this configuration (`Raft::restore` of
-/// raft-rs 0.7).
-fn is_receiver(conf: &ConfState, to: u64) -> bool {
+/// Returns whether the node `to` accepts a snapshot with this configuration. `Raft::restore` of
+/// raft-rs 0.7 ignores a snapshot that does not name the node in one of these three lists.
+fn is_accepted_by(conf: &ConfState, to: u64) -> bool {
     let members = [&conf.voters, &conf.learners, &conf.voters_outgoing];
     to == ANY_NODE || members.iter().any(|ids| ids.contains(&to))
 }
 
 /// Converts an error of the store to the error that raft-rs expects.
-fn to_raft(error: Error) -> raft::Error {
+fn to_raft_error(error: Error) -> raft::Error {
     raft::Error::Store(match error {
         Error(Reason::Compacted { .. }) => StorageError::Compacted,
         Error(Reason::Unavailable { .. }) => StorageError::Unavailable,

@@ -1,4 +1,6 @@
-//! The column families that a node snapshots and restores as a whole.
+//! The application's column families that a node snapshots and restores as a whole.
+//!
+//! A *row* is a key and its value in such a family. The *machine* is the node's state machine.
 
 use super::{RaftMachineStorage, RaftStore, StoreInner};
 use crate::error::{Error, Result};
@@ -71,9 +73,11 @@ impl OwnedFamilies {
         &self.names
     }
 
-    /// Fails if one of the `former` families of the machine still has rows, but is no longer among
-    /// the owned ones. The snapshots of this node would lack those rows, and so would each member
-    /// that restores one.
+    /// Fails if the machine has given up a column family that still has rows. `former` lists the
+    /// families that it owned at its last start.
+    ///
+    /// The snapshots of this node would lack those rows, and so would each member that restores
+    /// such a snapshot.
     pub(crate) fn check_covers(&self, former: &[String]) -> Result<()> {
         for name in former {
             if !self.names.contains(name) && self.has_rows(name)? {
@@ -102,7 +106,8 @@ impl OwnedFamilies {
         self.names.iter().map(|name| families.row_count(name)).sum()
     }
 
-    /// Returns the disk space that the deletion of all rows would free.
+    /// Returns the disk space that the deletion of all rows would free. SST files that a backup
+    /// keeps through a hard link do not count.
     pub(crate) fn reclaimable_bytes(&self) -> Result<u64> {
         self.storage
             .store
@@ -134,6 +139,7 @@ impl StoreInner {
             log.wait_for_writer();
         }
 
+        // All these writes are now queued. Wait for them, without asking for a sync.
         self.commits.barrier(Sync::No)
     }
 }

@@ -107,6 +107,7 @@ impl RaftStore {
     /// - [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
     /// - [`ErrorKind::Failed`](crate::ErrorKind::Failed): a read, write or sync has failed.
     pub fn compact_family(&self, family: &str) -> Result<()> {
+        // Wait for the queued writes, so that the compaction covers their deletions.
         self.inner.commits.barrier(Sync::Force)?;
         self.inner.db.compact_application(family)
     }
@@ -124,6 +125,7 @@ impl RaftStore {
         let application_bytes = db.families.application_sst_bytes();
         let wal_bytes = match db.wal.wals_dir() {
             Some(dir) => files_len(dir, "log")?,
+            // The application has opened the database, so the WALs are not the store's.
             None => 0,
         };
 
@@ -138,11 +140,11 @@ impl RaftStore {
 
     /// Returns up to `count` groups with the largest logs, which are the best ones to compact.
     ///
-    /// They are ordered by descending SST bytes, and then by their number of entries. Empty groups
-    /// and those with corrupt bounds are left out.
+    /// They are ordered by descending SST bytes, and then by their number of entries. A group is
+    /// left out if its log is empty, or its first or last index is unreadable.
     ///
-    /// Covers each stored group, open or not. Reads nothing from the disk, except the entries
-    /// after [`open_with_db`](Self::open_with_db).
+    /// The call covers each stored group, open or not. It reads nothing from the disk, unless the
+    /// store was opened with [`open_with_db`](Self::open_with_db); then it reads the entries.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed),
@@ -175,6 +177,7 @@ impl RaftStore {
 
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
 impl RaftStore {
+    /// Returns the store's accounting of disk space.
     pub(crate) fn space(&self) -> &crate::rocks::space::Space {
         &self.inner.db.space
     }
@@ -184,13 +187,15 @@ impl RaftStore {
         self.inner.db.entry_bytes(group, indexes)
     }
 
-    /// Declares whether the snapshots of a group only copy rows of the store, and are discarded
-    /// before the next one is written.
+    /// Declares whether the snapshots of a group are *redundant*: they only copy application data
+    /// that is in the database, and each is discarded before the next one is written. The store
+    /// keeps no extra disk space free for the next snapshot of such a group.
     pub(crate) fn set_snapshots_redundant(&self, group: u64, are_redundant: bool) {
         self.inner.snapshots.set_redundant(group, are_redundant);
     }
 
-    /// Returns the number of rounds in which the store has reclaimed space after a refused write.
+    /// Returns how many rounds of work the background reclaimer has completed on behalf of writes
+    /// that were refused for lack of disk space.
     pub(crate) fn reclaim_rounds(&self) -> u64 {
         let rounds = &self.inner.db.space.compactions.rounds_for_refused_writes;
         rounds.load(std::sync::atomic::Ordering::SeqCst)
@@ -201,7 +206,7 @@ impl RaftStore {
         self.inner.db.space.is_compacting_application()
     }
 
-    /// Sets `bytes` of disk space aside while `write` stores that much of the application's data.
+    /// Reserves `bytes` of disk space while `write` stores that much of a state machine's data.
     ///
     /// # Errors
     /// A large write is refused if it might leave too little disk space for the next open.

@@ -140,7 +140,7 @@ impl StoreBatch {
     /// [`ErrorKind::Failed`], the outcome is unknown until the store is opened again, so
     /// acknowledge nothing.
     pub fn write(self) -> Result<()> {
-        self.commit(|write, _| write.write())
+        self.commit(|write, _claim| write.write())
     }
 
     /// Submits all parts as one write and returns without waiting for the disk, under the rules of
@@ -175,14 +175,18 @@ impl StoreBatch {
         self
     }
 
-    /// Locks the groups, validates and encodes the parts, and lets `commit` write or submit them.
-    /// `commit` also gets the [`Claim`] that keeps other threads from opening the destroyed groups,
-    /// and must hold it until the write is durable.
+    /// Locks the groups, validates and encodes the parts, and passes them to `write_or_submit`. If
+    /// that succeeds, removes the destroyed groups from the store's open groups.
+    ///
+    /// `write_or_submit` also gets the [`Claim`] that keeps other threads from opening the
+    /// destroyed groups, and must hold it until the write is durable.
     fn commit(
         mut self,
-        commit: impl FnOnce(MultiGroupWrite<'_>, Arc<Claim>) -> Result<()>,
+        write_or_submit: impl FnOnce(MultiGroupWrite<'_>, Arc<Claim>) -> Result<()>,
     ) -> Result<()> {
         let inner = &*self.store.inner;
+
+        // Refuse a call from a write's callback, whose thread would wait for itself.
         inner.commits.check_thread()?;
         if let Some(error) = self.refusal.take() {
             return Err(*error);
@@ -204,7 +208,7 @@ impl StoreBatch {
         });
         let write =
             MultiGroupWrite::stage(&inner.db, &inner.commits, &inner.snapshots, parts.collect())?;
-        commit(write, Arc::clone(&claim))?;
+        write_or_submit(write, Arc::clone(&claim))?;
 
         inner.groups.remove(&claim);
         Ok(())

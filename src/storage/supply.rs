@@ -55,9 +55,11 @@ impl RaftMachineStorage {
 }
 
 impl EntrySupplier {
-    /// Returns the entries in `indexes` up to `bytes_max` bytes, but at least one, together with
-    /// the term at the index `anchor`. Returns fewer if the log ends before or an entry is corrupt
-    /// here too; `None` once the store is closed.
+    /// Reads the entries in `indexes`, and this log's term at the index `anchor`.
+    ///
+    /// The result has at least one entry. It ends early at `bytes_max` bytes, at the end of the
+    /// log, or before an entry that is corrupt on this node too. Returns `None` once the store is
+    /// closed.
     ///
     /// # Errors
     /// As [`RaftMachineStorage::read_entries`]: there is no first entry, or it cannot be read.

@@ -150,8 +150,8 @@ impl CorruptEntries {
         }
     }
 
-    /// Checks entries that begin at the first corrupt index, and removes their indexes from
-    /// [`indexes`](Self::indexes).
+    /// Checks that `supplied` has the right replacements for a prefix of these corrupt entries, and
+    /// removes that prefix from [`indexes`](Self::indexes). Writes nothing to the store.
     ///
     /// # Errors
     /// [`HealError`]: nothing was accepted.
@@ -207,6 +207,7 @@ impl CorruptEntries {
             let term_min = if index == self.anchor.index {
                 self.anchor.term
             } else {
+                // The term before the first entry of a log can be 0, but no leader has term 0.
                 previous_term.max(1)
             };
 
@@ -232,7 +233,8 @@ fn term_of(group: u64, index: u64, bytes: &[u8]) -> std::result::Result<u64, Hea
     }
 }
 
-/// Returns the corrupt entries of a group in ascending order, none if the group is sound.
+/// Returns the ranges of corrupt or missing entries of a group in ascending order. Also verifies
+/// the snapshot file, because a group with other corruption cannot be healed (invariant 3).
 ///
 /// # Errors
 /// [`Reason::Corruption`]: something else is corrupt.
@@ -243,13 +245,14 @@ pub(super) fn corrupt_entries(
 ) -> Result<Vec<CorruptEntries>> {
     let (state, corrupt_ranges) = scan(db, group)?;
     if let Some(record) = &state.snapshot {
-        reader::verify(snapshots, group, record, true)?;
+        let verifies_all_data = true;
+        reader::verify(snapshots, group, record, verifies_all_data)?;
     }
     Ok(corrupt_ranges)
 }
 
-/// Returns the state of a group and its corrupt entries. The state has plausible terms in place of
-/// the unreadable ones.
+/// Reads the whole log of a group, and returns its state and its corrupt entries. In that state,
+/// the term of an unreadable entry may be only a guess.
 fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     let snapshot = recovery::snapshot_record(db, group)?;
 
@@ -376,6 +379,7 @@ pub(super) fn replace_corrupt_sst_files(
 
 /// Writes the records of all groups again and syncs them, so that no older SST file is needed.
 fn write_all_records_again(db: &Db) -> Result<()> {
+    // The column family of the states is rewritten from its copy in memory.
     db.write_states_again()?;
 
     let mut copier = RecordCopier::new(db);
@@ -385,8 +389,8 @@ fn write_all_records_again(db: &Db) -> Result<()> {
             copier.add(&keys::meta(group, meta))?;
         }
 
-        let metadata = keys::metadata_range(group, b"");
-        db.records.scan_metadata(&metadata, |key, _| {
+        let all_metadata = keys::metadata_range(group, b"");
+        db.records.scan_metadata(&all_metadata, |key, _| {
             copier.add(key).map(ControlFlow::Continue)
         })?;
 

@@ -9,18 +9,21 @@ use crate::storage::backup::check_restored;
 
 #[doc(hidden)]
 impl View {
-    /// Checks whether the nodes of a store without corruption can restart on it.
+    /// Checks that the `DurableNode` of each group would agree to restart on this store. Does not
+    /// look for corruption.
     ///
     /// # Errors
-    /// The error of that restart: the store is a backup, or a `DurableNode` knows that it may lack
-    /// votes or entries.
+    /// Returns the error that the restart would give: the store is a backup, its id is not the one
+    /// that a node has recorded, a node's recovery is incomplete, or a node has recorded that it
+    /// lost acknowledged entries.
     pub fn check_restart(&self) -> Result<()> {
         check_restored(&self.dir)?;
 
         for group in self.groups()? {
             if let Some(identity) = self.identity(group)? {
                 let last_index = self.with_db(|db| recovery::last_index(db, group))?;
-                identity.check_store(&self.with_db(|db| db.records.store_id())?)?;
+                let store_id = self.with_db(|db| db.records.store_id())?;
+                identity.check_store(&store_id)?;
                 identity.check_complete(last_index)?;
             }
         }
@@ -46,14 +49,14 @@ impl View {
         matches!(self.identity(group), Ok(Some(identity)) if identity.has_data_in_store)
     }
 
-    /// Returns whether the machine of a group's `DurableNode` keeps its data only in memory, or
-    /// `None` if the store does not record that.
+    /// Returns whether the state machine of a group's `DurableNode` keeps its data only in memory.
+    /// Returns `None` if the node's identity record is missing, is unreadable, or does not say.
     pub fn has_machine_in_memory(&self, group: u64) -> Option<bool> {
         self.identity(group).ok()??.has_data_in_memory
     }
 
-    /// Returns whether the group's `DurableNode` has recorded that it has completely restored its
-    /// rows from the snapshot at `index`.
+    /// Returns whether the group's `DurableNode` has finished restoring its state machine's data
+    /// from the snapshot at `index`. Returns false if the record of that is missing or unreadable.
     pub fn has_restored(&self, group: u64, index: u64) -> bool {
         let record = self.metadata(group, RESTORED_RECORD.as_bytes());
         matches!(record, Ok(Some(restored)) if restored == index.to_be_bytes())

@@ -66,7 +66,7 @@ impl SnapshotReader {
         };
 
         let input = File::open(&path)
-            .and_then(pin)
+            .and_then(lock_against_truncation)
             .map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => corrupt(
                     &path,
@@ -102,7 +102,7 @@ impl SnapshotReader {
         }
     }
 
-    /// Makes the reader call `on_error` with each error of [`Read::read`].
+    /// Makes the reader call `on_error` with each error of [`Read::read`] and of `read_range`.
     pub(crate) fn observed(mut self, on_error: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         self.observer = Some(Observer(Box::new(on_error)));
         self
@@ -115,8 +115,9 @@ impl SnapshotReader {
 
     /// Reads `len` bytes from `offset` on, which must be within the data.
     ///
-    /// This verifies the chunks that it reads, but not the checksum of all data. The reader cannot
-    /// check that any more, so do not read it to its end afterwards. Drop it after an error.
+    /// This verifies each chunk that it reads. Seeking invalidates the running checksum of all
+    /// data, so a later sequential read to the end could report corruption in an intact file. Drop
+    /// the reader after an error.
     #[cfg_attr(
         any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
         allow(dead_code, reason = "only `DurableNode` reads ranges")
@@ -205,6 +206,7 @@ pub(crate) fn verify(
 
     let mut reader = SnapshotReader::open(dir, group, record)?;
     if all_data {
+        // The reader verifies the data that it skips.
         reader.skip(u64::MAX)?;
     }
     Ok(())
@@ -221,6 +223,7 @@ fn read_error(path: &Path, id: SnapshotId, e: &io::Error) -> Error {
     }
 }
 
+/// Returns the error for a corrupt snapshot file, with the group and the index of the snapshot.
 fn corrupt(path: &Path, id: SnapshotId, expected: &str, found: &str) -> Error {
     let path = path.display().to_string();
     Error::corruption(CorruptionKind::SnapshotFile, path, expected, found)
@@ -270,8 +273,9 @@ impl ChunkReader {
         })
     }
 
-    /// Continues at an offset of the data. All chunks but the last have [`CHUNK_BYTES`], so the
-    /// offset determines the position in the file.
+    /// Moves to `offset` in the snapshot's data, and loads and verifies the chunk there unless it
+    /// is in memory. All chunks but the last have [`CHUNK_BYTES`], so the offset determines the
+    /// position in the file.
     fn seek(&mut self, offset: u64) -> io::Result<()> {
         let number = offset / CHUNK_BYTES as u64;
         // Chunks are numbered from 0, and the count includes the chunk in memory.
@@ -362,8 +366,9 @@ fn invalid(reason: &str) -> io::Error {
 /// # Errors
 /// `NotFound` if the file was deleted between its open and this call, because it may be truncated
 /// already.
-fn pin(file: File) -> io::Result<File> {
-    // A deletion is reported before a failure to lock, which the deleter's own lock can cause.
+fn lock_against_truncation(file: File) -> io::Result<File> {
+    // Check for a deletion before reporting a failure to lock: if the deleter holds the lock, the
+    // caller has to get `NotFound`.
     let lock_result = file.try_lock_shared();
     if file.metadata()?.nlink() == 0 {
         return Err(io::ErrorKind::NotFound.into());
@@ -388,7 +393,10 @@ mod tests {
     fn file_cannot_be_pinned_after_its_deletion() {
         // `tempfile` returns an open file that has no name, like one that was deleted.
         let deleted = tempfile::tempfile().unwrap();
-        assert_eq!(pin(deleted).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            lock_against_truncation(deleted).unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl SnapshotWriter {
         self.dir.path.join(self.file_name(TMP_SUFFIX))
     }
 
-    /// Writes all of `data`.
+    /// Writes all of `data` like `write_all`, but returns an error that names the file.
     pub(crate) fn add(&mut self, data: &[u8]) -> Result<()> {
         self.write_all(data)
             .map_err(|e| Error::io("write", &self.tmp_path(), e))
@@ -107,7 +107,7 @@ impl SnapshotWriter {
             .admit(len, &mut || self.out.write_all(&self.chunk))?;
 
         self.data_bytes += len;
-        self.set_size(TMP_SUFFIX);
+        self.report_size(TMP_SUFFIX);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &self.chunk);
         self.chunk_count += 1;
         self.chunk.clear();
@@ -117,7 +117,7 @@ impl SnapshotWriter {
     /// Records the length of the data so far in the directory's list of file sizes, from which the
     /// store computes the disk space to keep free. `suffix` selects the temporary or the final
     /// name.
-    fn set_size(&self, suffix: &str) {
+    fn report_size(&self, suffix: &str) {
         let name = self.file_name(suffix);
         self.dir
             .files
@@ -130,7 +130,8 @@ impl SnapshotWriter {
         self.out.write_all(&crc.to_be_bytes())
     }
 
-    /// Runs `write`, unless an earlier write failed. A failure abandons the file.
+    /// Runs `write`, or fails if an earlier write has failed. If `write` fails, truncates the file
+    /// to length 0 and makes all later calls fail.
     fn unless_failed(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
         if let Some(kind) = self.failure {
             return Err(io::Error::new(
@@ -145,7 +146,7 @@ impl SnapshotWriter {
             self.out.get_ref().clear();
             self.failure = Some(error.kind());
             let written_bytes = std::mem::take(&mut self.data_bytes);
-            self.set_size(TMP_SUFFIX);
+            self.report_size(TMP_SUFFIX);
 
             log::debug!(
                 "group {}: abandoned the snapshot at index {} after {written_bytes} bytes: {error}",
@@ -179,7 +180,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// Syncs the file and renames it to its final name.
+    /// Writes the remaining data, syncs the file, and durably renames it to its final name. Returns
+    /// the handle with which the snapshot can be installed.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::GroupDestroyed`] if the group
@@ -192,7 +194,7 @@ impl SnapshotWriter {
         let name = self.file_name(FINAL_SUFFIX);
         fs::rename(&tmp, self.dir.path.join(&name)).map_err(|e| self.rename_error(e))?;
         self.is_finished = true;
-        self.set_size(FINAL_SUFFIX);
+        self.report_size(FINAL_SUFFIX);
 
         // The staged snapshot is created before the sync, so that its drop deletes the file if the
         // sync fails.
@@ -244,7 +246,8 @@ impl Write for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        // The directory lists the file under both names. A finished file keeps its final name.
+        // `SnapshotDir` tracks the file in memory under both its temporary and its final name. The
+        // final name of a finished file stays tracked, because a `StagedSnapshot` owns it.
         self.dir.forget(&self.file_name(TMP_SUFFIX));
         if !self.is_finished {
             self.dir.forget(&self.file_name(FINAL_SUFFIX));
@@ -285,6 +288,7 @@ impl StagedSnapshot {
         reference_of(&self.record())
     }
 
+    /// Opens the staged file's data for reading.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn open(&self) -> Result<super::reader::SnapshotReader> {
         super::reader::SnapshotReader::open(&self.dir, self.id.group, &self.record())

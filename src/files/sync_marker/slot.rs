@@ -84,7 +84,8 @@ impl MarkerRecord {
         }
     }
 
-    /// Returns a record that fits no database, so that a store cannot open during its repair.
+    /// Returns a record whose database id matches no database, so that a store cannot open during
+    /// its repair.
     #[cfg(feature = "tools")]
     pub(crate) fn of_repair() -> MarkerRecord {
         MarkerRecord {
@@ -95,7 +96,8 @@ impl MarkerRecord {
         }
     }
 
-    /// Returns whether the store's creation has not finished. Such a store has no data of a caller.
+    /// Returns whether this is the record of `of_creation`, the only one with sequence number 0.
+    /// The store's creation has then not finished, so the store holds no data of the application.
     pub(crate) fn is_of_creation(&self) -> bool {
         self.sequence == 0
     }
