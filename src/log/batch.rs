@@ -35,7 +35,7 @@ use crate::format::record::{
     SnapshotRecord, UncommitIndex,
 };
 use crate::format::write_batch::{BatchEncoder, EncodedBatch, EntryOp};
-use crate::log::entry_cache::Places;
+use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::{GroupState, Violation};
 use crate::log::metadata;
 use crate::log::term_index::TermIndex;
@@ -134,7 +134,7 @@ impl IncomingSnapshot {
 #[derive(Default)]
 pub(crate) struct Write<'a> {
     /// Whether the snapshot and the entries come from a `Ready` of raft-rs.
-    pub is_ready: bool,
+    pub is_from_raft_ready: bool,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
     /// The first run of consecutive entries. Any further runs are in [`RareParts::runs`].
@@ -334,7 +334,7 @@ impl<'a> Write<'a> {
         });
 
         Write {
-            is_ready: self.is_ready,
+            is_from_raft_ready: self.is_from_raft_ready,
             must_sync: self.must_sync,
             entries: owned(self.entries),
             hard_state: self.hard_state,
@@ -359,7 +359,7 @@ pub(crate) struct Compact {
 pub(crate) struct AppendedRun {
     pub first_index: u64,
     /// The byte range of each entry's record in the changes.
-    pub places: Places,
+    pub byte_ranges: ByteRanges,
 }
 
 /// The runs of one write, in order. Most writes have a single one.
@@ -381,7 +381,7 @@ pub(crate) enum Effect {
     /// An [`extension`] updates the state in place.
     Extend {
         /// The byte range of each new entry's record in the changes.
-        places: Places,
+        byte_ranges: ByteRanges,
         /// The commit index after the write.
         commit: u64,
     },
@@ -413,7 +413,7 @@ impl Staged {
     #[inline]
     pub(crate) fn last_index(&self) -> u64 {
         match &self.effect {
-            Effect::Extend { places, .. } => self.unchanged_up_to + places.len() as u64,
+            Effect::Extend { byte_ranges, .. } => self.unchanged_up_to + byte_ranges.len() as u64,
             Effect::Replace(effect) => effect.next.last_index(),
         }
     }
@@ -497,15 +497,15 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
 /// which can be ahead of the stored one.
 fn may_shorten_log(state: &GroupState, write: &Write<'_>, rare_parts: &RareParts<'_>) -> bool {
     // A caller may also pass the entries and the hard state of a `Ready` separately, which does not
-    // set `is_ready`. A `Ready` has a hard state only if that has changed, so a write that changes
-    // the hard state is assumed to come from a `Ready`.
+    // set `is_from_raft_ready`. A `Ready` has a hard state only if that has changed, so a write
+    // that changes the hard state is assumed to come from a `Ready`.
     let old = &state.hard_state;
     let changes_hard_state = write
         .hard_state
         .as_ref()
         .is_some_and(|new| !has_same_term_and_vote(old, new) || new.commit > old.commit);
 
-    write.is_ready || changes_hard_state || rare_parts.truncate.is_some()
+    write.is_from_raft_ready || changes_hard_state || rare_parts.truncate.is_some()
 }
 
 #[inline]
@@ -707,8 +707,7 @@ impl<'a> Draft<'a> {
         // The initial members are not in any entry. A node that receives its log from index 1 gets
         // no snapshot to learn them from either, so it must have stored them before.
         let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
-        let is_from_raft_ready = write.is_ready;
-        if is_from_raft_ready && begins_log && self.next.conf_state.voters.is_empty() {
+        if write.is_from_raft_ready && begins_log && self.next.conf_state.voters.is_empty() {
             return Err(Error(Reason::ConfStateMissing { group: self.group }));
         }
 
@@ -743,8 +742,7 @@ impl<'a> Draft<'a> {
             .unapplied_changes
             .last()
             .is_some_and(|index| *index > self.unchanged_up_to);
-        let is_from_raft_ready = write.is_ready;
-        if is_from_raft_ready && appends_conf_change {
+        if write.is_from_raft_ready && appends_conf_change {
             self.commit_earlier_changes()?;
         }
         Ok(())
@@ -855,11 +853,11 @@ impl<'a> Draft<'a> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        // Validate and encode each entry. `places` collects the byte range of each entry's record
+        // Validate and encode each entry. `byte_ranges` collects the byte range of each entry's record
         // in the batch, from which the cache later decodes the entry.
         let mut key = self.db.records.entry_key(self.group);
         let puts_start = self.changes.position();
-        let mut places = Places::with_capacity(entries.len());
+        let mut byte_ranges = ByteRanges::with_capacity(entries.len());
         let mut last = first.index - 1;
         let mut last_term = self.next.terms.last_term();
         for entry in entries {
@@ -879,7 +877,7 @@ impl<'a> Draft<'a> {
                 |out: &mut Vec<u8>| record::append_entry(self.group, entry, compressed, out);
             let len = record::entry_len(entry, compressed);
             check_len("record", len)?;
-            places.push(self.changes.put(&key, len, encode)?);
+            byte_ranges.push(self.changes.put(&key, len, encode)?);
         }
 
         // Note in the batch which entries it appends. The thread that writes the batch needs this
@@ -899,7 +897,7 @@ impl<'a> Draft<'a> {
 
         self.appended.push(AppendedRun {
             first_index: first.index,
-            places,
+            byte_ranges,
         });
         self.highest_stored_index = self.highest_stored_index.max(self.next.last_index());
         Ok(())

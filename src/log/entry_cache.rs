@@ -32,7 +32,7 @@ const CHUNKS_KEPT: usize = 8;
 
 /// The byte range of each entry in an encoded write. A single range needs no allocation: most
 /// appends of a store with many groups have one entry.
-pub(crate) type Places = SmallVec<[Range<usize>; 1]>;
+pub(crate) type ByteRanges = SmallVec<[Range<usize>; 1]>;
 
 /// Consecutive entries of one write.
 #[derive(Clone, Debug)]
@@ -40,27 +40,27 @@ pub(crate) struct Chunk {
     /// The index of the first entry.
     pub first: u64,
     /// The byte range of each entry's record in `bytes`.
-    pub places: Places,
+    pub byte_ranges: ByteRanges,
     pub bytes: Arc<EncodedBatch>,
 }
 
 impl Chunk {
     /// Returns the index after the last entry.
     fn end(&self) -> u64 {
-        self.first + self.places.len() as u64
+        self.first + self.byte_ranges.len() as u64
     }
 
     /// Returns the number of this chunk's entries that lie before `index`.
     fn count_before(&self, index: u64) -> usize {
         let distance = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        distance.min(self.places.len())
+        distance.min(self.byte_ranges.len())
     }
 
     /// Returns the bytes of memory that the budget counts for this chunk.
     fn cost(&self) -> usize {
-        // Places need memory of their own only once they have spilled to the heap.
-        let places_bytes = if self.places.spilled() {
-            self.places.capacity() * size_of::<Range<usize>>()
+        // ByteRanges need memory of their own only once they have spilled to the heap.
+        let places_bytes = if self.byte_ranges.spilled() {
+            self.byte_ranges.capacity() * size_of::<Range<usize>>()
         } else {
             0
         };
@@ -71,9 +71,9 @@ impl Chunk {
     /// false. Returns whether `take` wants more entries.
     fn visit(&self, skip: usize, take: &mut impl FnMut(Entry) -> bool) -> bool {
         let bytes = self.bytes.bytes();
-        let places = self.places.get(skip..).unwrap_or_default();
+        let byte_ranges = self.byte_ranges.get(skip..).unwrap_or_default();
 
-        for (index, place) in (self.first + skip as u64..).zip(places) {
+        for (index, place) in (self.first + skip as u64..).zip(byte_ranges) {
             let Some(entry) = record::decode_cached_entry(index, bytes, place) else {
                 debug_assert!(false, "a cached entry is invalid");
                 return false;
@@ -140,7 +140,7 @@ impl EntryCache {
     ///
     /// The caller must call [`CacheBudget::trim`] after it has unlocked the cache.
     pub(crate) fn append(&mut self, chunk: Chunk) {
-        if chunk.places.is_empty() {
+        if chunk.byte_ranges.is_empty() {
             return;
         }
 
@@ -179,7 +179,7 @@ impl EntryCache {
             if last.first < index {
                 // The chunk keeps its whole buffer, so its cost in the budget does not change.
                 let len = last.count_before(index);
-                last.places.truncate(len);
+                last.byte_ranges.truncate(len);
                 return;
             }
 
@@ -212,7 +212,7 @@ impl EntryCache {
             && oldest.first < index
         {
             let count = oldest.count_before(index);
-            oldest.places.drain(..count);
+            oldest.byte_ranges.drain(..count);
             oldest.first = index;
         }
     }
@@ -379,7 +379,7 @@ mod tests {
 
         let mut changes = BatchEncoder::with_capacity(range.clone().count() * (len + 32));
         let first = range.start;
-        let places = range
+        let byte_ranges = range
             .map(|index| {
                 let mut entry = Entry::default();
                 entry.index = index;
@@ -399,7 +399,7 @@ mod tests {
         let bytes = Arc::new(changes.finish());
         Chunk {
             first,
-            places,
+            byte_ranges,
             bytes,
         }
     }

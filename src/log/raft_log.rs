@@ -59,7 +59,7 @@ use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::extension::{self, ExtensionKeys};
 use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
-use crate::log::entry_cache::{Chunk, EntryCache, Places};
+use crate::log::entry_cache::{ByteRanges, Chunk, EntryCache};
 use crate::log::group_commit::{Committed, GroupCommit, Reserved, Submission};
 use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
@@ -211,8 +211,7 @@ impl LogMemory {
 
         self.cache.truncate_from(unchanged_up_to.saturating_add(1));
         for run in effect.appended {
-            let byte_ranges = run.places;
-            self.cache_entries(run.first_index, byte_ranges, Arc::clone(changes));
+            self.cache_entries(run.first_index, run.byte_ranges, Arc::clone(changes));
         }
         self.cache.compact(effect.next.first_index());
 
@@ -224,13 +223,18 @@ impl LogMemory {
     }
 
     /// Adds the appended entries from `first_index` on to the cache, and counts them in the
-    /// metrics. `places` has the byte range of each entry in `bytes`.
+    /// metrics. `byte_ranges` has the byte range of each entry in `bytes`.
     #[inline]
-    fn cache_entries(&mut self, first_index: u64, places: Places, bytes: Arc<EncodedBatch>) {
-        metrics::appended(places.iter().map(Range::len));
+    fn cache_entries(
+        &mut self,
+        first_index: u64,
+        byte_ranges: ByteRanges,
+        bytes: Arc<EncodedBatch>,
+    ) {
+        metrics::appended(byte_ranges.iter().map(Range::len));
         self.cache.append(Chunk {
             first: first_index,
-            places,
+            byte_ranges,
             bytes,
         });
     }
@@ -689,9 +693,12 @@ impl RaftLog {
         };
 
         let replaced_file = match staged.effect {
-            Effect::Extend { places, commit } => {
+            Effect::Extend {
+                byte_ranges,
+                commit,
+            } => {
                 memory.state.extend(last, commit);
-                memory.cache_entries(unchanged_up_to + 1, places, staged.changes);
+                memory.cache_entries(unchanged_up_to + 1, byte_ranges, staged.changes);
                 None
             }
             Effect::Replace(effect) => {

@@ -105,7 +105,7 @@ impl<'a> Batch<'a> {
     /// such a write replace the end of the log even if the new entries do not conflict with it.
     #[inline]
     fn add_ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
-        self.write.is_ready = true;
+        self.write.is_from_raft_ready = true;
         if let Some(hard_state) = hard_state {
             self = self.set_hard_state(hard_state);
         }

@@ -18,7 +18,7 @@ use super::{
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
-use crate::log::entry_cache::Places;
+use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
 use crate::rocks::records::check_len;
@@ -146,7 +146,7 @@ pub(crate) fn stage(
     // The second pass encodes them. The buffer gets the exact size, because `finish` would need
     // another allocation for a buffer with spare capacity.
     let mut changes = BatchEncoder::with_capacity(batch_len);
-    let mut places = Places::with_capacity(entries.len());
+    let mut byte_ranges = ByteRanges::with_capacity(entries.len());
 
     // The key of an entry contains the number of its segment, which may have changed since the last
     // write.
@@ -155,7 +155,7 @@ pub(crate) fn stage(
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
         let len = record::entry_len(entry, None);
-        places.push(changes.put(&keys.entry, len, encode).ok()?);
+        byte_ranges.push(changes.put(&keys.entry, len, encode).ok()?);
     }
 
     // Note in the batch which entries it appends, so that the thread that writes it can update the
@@ -196,7 +196,7 @@ pub(crate) fn stage(
         is_empty: false,
         unchanged_up_to,
         effect: Effect::Extend {
-            places,
+            byte_ranges,
             commit: last.commit,
         },
     })
@@ -214,7 +214,7 @@ pub(crate) fn equals_general(
     let Ok(general) = super::stage(db, keys.group, state, write) else {
         return false;
     };
-    let Effect::Extend { places, .. } = &staged.effect else {
+    let Effect::Extend { byte_ranges, .. } = &staged.effect else {
         return false;
     };
     let Effect::Replace(effect) = &general.effect else {
@@ -235,7 +235,7 @@ pub(crate) fn equals_general(
     };
     let run = AppendedRun {
         first_index: staged.unchanged_up_to + 1,
-        places: places.clone(),
+        byte_ranges: byte_ranges.clone(),
     };
 
     summary(staged) == summary(&general)
