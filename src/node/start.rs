@@ -340,8 +340,11 @@ fn resume_machine<M: StateMachine>(
     if let Some(families) = &applier.families {
         ownership::record_families(families, identity)?;
     }
-    applier.resume(storage, identity.has_data_in_store)?;
 
+    let was_in_store_at_last_start = identity.has_data_in_store;
+    applier.resume(storage, was_in_store_at_last_start)?;
+
+    // Both flags are false for a machine with a database of its own.
     identity.has_data_in_store = applier.is_in_store();
     identity.has_data_in_memory = Some(applier.location == DataLocation::Memory);
     AppliedState::new(storage, config, applier)

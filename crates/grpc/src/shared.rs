@@ -172,8 +172,9 @@ impl Shared {
         });
     }
 
-    /// Directs requests to the leader `id`, whose election the hanging thread has missed. Does
-    /// nothing unless `term` is higher than the last term that the thread has published.
+    /// Directs requests to the leader of `term`, if that term is newer than this node's. The
+    /// background task calls this while the node's thread hangs, for instance on its disk, because
+    /// that thread cannot notice an election.
     pub(crate) fn learn_leader(&self, id: u64, term: u64) {
         self.view.send_if_modified(|view| {
             let is_newer = view.raft.as_ref().is_some_and(|raft| raft.term < term);

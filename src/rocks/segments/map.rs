@@ -289,6 +289,8 @@ impl SegmentMap {
         let is_last = position == log.extents.len();
         new.is_open &= is_last && (group != 0 || new.end >= self.group_zero_dead_end);
 
+        // Join the new entries to the previous extent, unless its entries would then differ too
+        // much in size. `can_take` adds up these differences in `log.drift`.
         let previous = position
             .checked_sub(1)
             .and_then(|position| log.extents.get_mut(position));

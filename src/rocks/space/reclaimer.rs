@@ -544,7 +544,7 @@ impl ReclaimWorker {
             !key.is_sst_or_application_family() || targets.iter().any(|target| target.key() == *key)
         });
 
-        targets.extend(self.record_target(load));
+        targets.extend(self.raft_family_target(load));
         Ok(targets)
     }
 
@@ -720,7 +720,7 @@ impl ReclaimWorker {
     /// Returns `None` without a scan if a rewrite is unlikely to be worthwhile, if a pause or
     /// back-off has not ended, or if the family is corrupt. Also returns `None` if the scan fails
     /// or is outdated.
-    fn record_target(&mut self, load: Load) -> Option<ReclaimTarget> {
+    fn raft_family_target(&mut self, load: Load) -> Option<ReclaimTarget> {
         let start = Instant::now();
         let stats = self.db.families.sst_stats();
         let target = |usage| ReclaimTarget::new(Method::RewriteRecords, usage, None);
@@ -745,8 +745,8 @@ impl ReclaimWorker {
             return None;
         }
 
-        let is_urgent = load == Load::Refused && self.record_usage.is_none();
-        let is_too_early = start < self.next_measurement && !is_urgent;
+        let write_awaits_measurement = load == Load::Refused && self.record_usage.is_none();
+        let is_too_early = start < self.next_measurement && !write_awaits_measurement;
         let family = self.db.families.raft_family();
         if is_too_early || !self.is_ready(&guess) || self.db.health.is_compaction_suspended(family)
         {

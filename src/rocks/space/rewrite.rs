@@ -222,8 +222,8 @@ impl Db {
         purpose: Purpose,
         bytes: u64,
     ) -> Result<()> {
-        // The reservation below may probe for a quota, which waits for a running flush. Do that
-        // waiting now, before the lock holds up writes.
+        // The reservation below may allocate a trial file to detect a disk quota, and first waits
+        // for a running flush. Do that waiting now, before the lock holds up writes.
         self.wal.wait_for_flush();
         let no_decisions = self.space.decision_lock.lock();
         let reservations = self
@@ -233,9 +233,10 @@ impl Db {
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
 
-        // The margin of entries already keeps space for this output, so it counts twice now.
-        // Replace the reservations with one that is subtracted from that margin. Only then may
-        // writes be decided on again.
+        // Each append must leave a margin of free space, which includes the output of such a
+        // rewrite. The reservations have proved that the output fits, but keeping them would count
+        // it twice. Replace them with one that is subtracted from the margin, before writes are
+        // admitted again.
         self.space.set_application_rewrite(bytes);
         drop(reservations);
         drop(no_decisions);

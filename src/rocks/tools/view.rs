@@ -223,8 +223,9 @@ impl DatabaseView {
         });
         let wals = wals::scan(copy_dir, state.min_wal).unwrap_or_default();
 
-        // If a synced WAL is missing or too short, the others may hold writes from after a gap.
-        // `None` then discards all WALs, which leaves the state of the SST files.
+        // If a synced WAL is missing or too short, or was deleted after a flush that the MANIFEST
+        // has lost, the others may hold writes from after a gap. `None` then discards all WALs,
+        // which leaves the state of the SST files.
         let flushed_sequence = if has_all_wals && !manifest.has_lost_flush(&wals) {
             Some(state.flushed_sequence)
         } else {

@@ -232,6 +232,7 @@ impl Call {
             .await
     }
 
+    /// Removes the member with this number from the cluster. If that is this node, it stops.
     pub(crate) async fn remove(&self, number: u64) -> Result<()> {
         if self.shared.status().number == Some(number) {
             return self.remove_self(EditKind::Remove(number)).await;
