@@ -208,7 +208,7 @@ mod tests {
         .await;
     }
 
-    /// Regression of an earlier driver: the handshake had no timeout.
+    /// Regression: the handshake had no timeout.
     #[tokio::test]
     async fn stream_fails_without_a_tls_handshake() {
         let tls = Authority::new("blue").unwrap().issue_tls(Party::Node(1));

@@ -192,7 +192,7 @@ async fn id_newer_than_the_table_may_send_messages_but_no_commands() {
     assert_is_undisturbed(&cluster).await;
 }
 
-/// Regression of an earlier driver: the certificate was valid again under an unused id.
+/// Regression: the certificate was valid again under an unused id.
 #[tokio::test]
 async fn certificate_of_a_removed_member_is_refused_under_every_id() {
     let mut cluster = steady(2).with_tls().formed().await;

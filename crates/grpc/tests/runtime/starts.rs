@@ -8,8 +8,8 @@ use crate::machine::Counter;
 use crate::operator::{SHORT_TIMEOUT, has, quick_elections, raft_id, write};
 use crate::steady::assert_fails;
 
-/// Regression of an earlier driver: the first node created a second cluster on its new volume, and
-/// the others joined that one when their volumes were replaced.
+/// Regression: the first node created a second cluster on its new volume, and the others joined
+/// that one when their volumes were replaced.
 #[tokio::test]
 async fn unchanged_options_keep_the_data_when_all_volumes_are_replaced() {
     let mut cluster: Cluster = Cluster::new(3).with_tls();
@@ -130,8 +130,8 @@ async fn joiner_announces_the_port_that_the_system_has_chosen() {
     cluster.wait_for_voters(&[1, 2]).await;
 }
 
-/// Regression of an earlier driver: nodes that were each tried alone ran as three clusters with a
-/// common list, and nothing said so. They cannot stop, because a recovered node looks the same.
+/// Regression: nodes that were each tried alone ran as three clusters with a common list, and
+/// nothing said so. They cannot stop, because a recovered node looks the same.
 #[tokio::test]
 async fn clusters_of_one_with_common_seeds_report_each_other() {
     let mut cluster: Cluster = Cluster::new(3);

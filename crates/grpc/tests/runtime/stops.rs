@@ -185,7 +185,7 @@ fn drop_of_the_runtime_stops_the_node() {
     }
 }
 
-/// Regression of an earlier driver: a task held the listener after the server had ended.
+/// Regression: a task held the listener after the server had ended.
 #[tokio::test]
 async fn port_and_directory_are_free_after_a_stop() {
     for mut cluster in [steady(1), steady(1).with_tls()] {
@@ -198,7 +198,7 @@ async fn port_and_directory_are_free_after_a_stop() {
     }
 }
 
-/// Regression of an earlier driver: a silent connection stayed open, and blocked the shutdown.
+/// Regression: a silent connection stayed open, and blocked the shutdown.
 #[tokio::test]
 async fn silent_connection_is_closed_and_does_not_block_the_stop() {
     let clusters = [
