@@ -34,7 +34,7 @@ pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Refuses a destination inside the store, because the copy would then contain itself.
-fn check_not_inside(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn check_not_inside(from: &Path, to: &Path) -> Result<()> {
     // The destination may not exist yet, so resolve the links in its nearest existing ancestor.
     let absolute = std::path::absolute(to).map_err(|e| Error::io("find", to, e))?;
     let ancestor = absolute.ancestors().find_map(|dir| canonical(dir).ok());

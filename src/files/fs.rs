@@ -22,6 +22,8 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// Marks the temporary directory of [`create_whole`]. It is the name of a subdirectory if the
 /// destination exists, and otherwise a suffix of the destination's name.
 const PARTIAL: &str = ".raft-rocks-partial";
+/// The suffix of the file that locks a missing directory during its creation.
+const COPY_LOCK_SUFFIX: &str = ".raft-rocks-lock";
 
 /// The mode of a directory to which only its owner has access.
 const PRIVATE_MODE: u32 = 0o700;
@@ -159,17 +161,22 @@ pub(crate) fn make_private(path: &Path) -> Result<()> {
     fs::set_permissions(path, mode).map_err(|e| Error::io("set the mode of", path, e))
 }
 
+/// Durably creates the missing directories above `path`.
+fn make_parents(path: &Path) -> Result<()> {
+    // The parent of a relative path with one component is the empty path.
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => make_dir_with_mode(parent, UMASK_MODE),
+        _ => Ok(()),
+    }
+}
+
 /// Durably creates a directory with `mode`, unless it exists. Missing parents follow the umask.
 fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Ok(());
     }
 
-    // The parent of a relative path with one component is the empty path.
-    if let Some(parent) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
-        make_dir_with_mode(parent, UMASK_MODE)?;
-    }
-
+    make_parents(path)?;
     match fs::DirBuilder::new().mode(mode).create(path) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(Error::io("create", path, e)),
         _ => sync_parent(path),
@@ -250,13 +257,32 @@ pub(crate) fn create_whole<E: From<Error>>(
 ) -> std::result::Result<(), E> {
     // Remove a trailing slash, so that a suffix extends the name of the directory.
     let dir = dir.components().as_path();
+
+    // Keep another copy out, which would delete this one's temporary directory.
+    if dir.exists() {
+        let _lock = Lock::directory(dir)?;
+        return fill_and_move(dir, field, fill);
+    }
+
+    // A missing directory cannot be locked, so a temporary file next to it takes its place.
+    make_parents(dir)?;
+    let lock_path = with_suffix(dir, COPY_LOCK_SUFFIX);
+    let _lock = Lock::exclusive(&lock_path)?;
+    let result = fill_and_move(dir, field, fill);
+
+    if let Err(error) = remove_file(&lock_path) {
+        log::warn!("an empty lock file is left behind: {error}");
+    }
+    result
+}
+
+/// Does the work of [`create_whole`], which holds the lock.
+fn fill_and_move<E: From<Error>>(
+    dir: &Path,
+    field: &'static str,
+    fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
+) -> std::result::Result<(), E> {
     let dir_exists = dir.exists();
-    // Exclude a concurrent call for `dir`, which would delete this call's temporary directory.
-    let _lock = if dir_exists {
-        Some(Lock::directory(dir)?)
-    } else {
-        None
-    };
     check_vacant(dir, field)?;
 
     let partial_dir = if dir_exists {
@@ -409,6 +435,29 @@ fn check_removal(path: &Path, result: io::Result<()>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: the second copy deleted the temporary files of the first.
+    #[test]
+    fn second_copy_to_the_same_directory_is_refused() {
+        for exists in [false, true] {
+            let parent = tempfile::tempdir().unwrap();
+            let dir = parent.path().join("copy");
+            if exists {
+                make_dir(&dir).unwrap();
+            }
+
+            let first = create_whole(&dir, "dir", |partial| {
+                make_dir(partial)?;
+                let second = create_whole(&dir, "dir", make_dir);
+                assert!(matches!(second, Err(Error(Reason::Locked { .. }))));
+                create_empty(&partial.join("file"))
+            });
+
+            first.unwrap();
+            assert_eq!(list(&dir).unwrap(), [dir.join("file")]);
+            assert_eq!(list(parent.path()).unwrap(), [dir]);
+        }
+    }
 
     /// A forked child process has a copy of the lock's descriptor until its exec. If that copy kept
     /// the lock, a store could not be reopened while its process starts another program.

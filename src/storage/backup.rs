@@ -16,7 +16,7 @@ use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::copy::copy_store;
+use crate::files::copy::{check_not_inside, copy_store};
 use crate::files::fs::{
     BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole, default_snapshot_dir,
     list, make_dir, make_private, remove_file, sync_dir,
@@ -57,6 +57,7 @@ impl RaftStore {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own
     ///   ([`open_with_db`](RaftStore::open_with_db)), or `dir` is not empty.
+    /// - [`ErrorKind::Locked`]: another copy to `dir` is running.
     /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
     /// - [`ErrorKind::Corruption`]: the store is corrupt, so no backup was made. Back up another
     ///   member. A corrupt version number in an SST file gives [`ErrorKind::Unsupported`] instead.
@@ -110,12 +111,11 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
     ///   empty or lies inside it.
     /// - [`ErrorKind::Unsupported`]: a file claims a format that this version does not know.
-    /// - [`ErrorKind::Locked`]: `backup` is an open store.
+    /// - [`ErrorKind::Locked`]: `backup` is an open store, or another copy to `dir` is running.
     /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
-        check_destination("dir", dir)
-            .and_then(|()| create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial)))
+        restore_backup(backup.as_ref(), dir)
             .inspect_err(|error| log::debug!("restored no backup to {}: {error}", dir.display()))?;
 
         if log::log_enabled!(log::Level::Debug) {
@@ -246,16 +246,23 @@ pub(crate) fn check_restored(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies a backup to the temporary directory `partial`, verifies the copy, and makes it a store
-/// with a new id.
-fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
+/// Checks both paths before it writes anything, and then restores `backup` to `dir`.
+fn restore_backup(backup: &Path, dir: &Path) -> Result<()> {
+    check_destination("dir", dir)?;
     if !classify(backup)?.has_store(backup)? {
         let reason = format!("{} holds no backup; correct the path", backup.display());
         return Err(Error::invalid("backup", reason));
     }
+    check_not_inside(backup, dir)?;
 
     // The source may also be an ordinary store. The lock ensures that it is and stays closed.
     let _source_lock = Lock::shared(&backup.join(LOCK_FILE))?;
+    create_whole(dir, "dir", |partial| restore_to(backup, partial))
+}
+
+/// Copies a backup to the temporary directory `partial`, verifies the copy, and makes it a store
+/// with a new id.
+fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     copy_store(backup, partial)?;
     check_copy(partial).map_err(|mut error| {
         replace_path_in_error(&mut error, partial, backup);

@@ -72,7 +72,14 @@ fn interrupted_restore_does_not_open_and_can_be_repeated() {
         "{opened:?}"
     );
     assert_eq!(on(&from, &["restore", text(&to)]).code, FAILED);
+
+    // A copy that fails deletes the remains of the interrupted one, and its own.
+    let corrupt = dir.path().join("corrupt");
+    make_store(&corrupt);
+    fs::write(corrupt.join("db/CURRENT"), "nonsense").unwrap();
+    assert_ne!(on(&corrupt, &["restore", text(&to)]).code, 0);
     assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
+
     make_store(&from);
     assert_eq!(on(&from, &["restore", text(&to)]).code, 0);
 }
