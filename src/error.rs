@@ -376,7 +376,8 @@ impl Error {
     }
 
     /// Returns the error that the state machine of a `DurableNode` has returned during the failed
-    /// call. `downcast_ref` gives its type back. Later calls of the stopped node have only its text.
+    /// call. `downcast_ref` gives its type back. Later calls of the stopped node have only its
+    /// text.
     pub fn machine_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
         match &self.0 {
             Reason::Machine { cause, .. } => Some(cause.as_ref()),

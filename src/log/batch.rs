@@ -853,8 +853,8 @@ impl<'a> Draft<'a> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        // Validate and encode each entry. `byte_ranges` collects the byte range of each entry's record
-        // in the batch, from which the cache later decodes the entry.
+        // Validate and encode each entry. `byte_ranges` collects the byte range of each entry's
+        // record in the batch, from which the cache later decodes the entry.
         let mut key = self.db.records.entry_key(self.group);
         let puts_start = self.changes.position();
         let mut byte_ranges = ByteRanges::with_capacity(entries.len());

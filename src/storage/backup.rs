@@ -5,8 +5,8 @@
 //! backup, gives the copy a new store id, and removes the mark.
 //!
 //! Both work in a temporary directory, so that a failure leaves no partial store behind. Both
-//! [`verify`] their copy: the backup while the other members still have intact data, and the restore
-//! because the files may have changed since.
+//! [`verify`] their copy: the backup while the other members still have intact data, and the
+//! restore because the files may have changed since.
 
 use std::collections::BTreeSet;
 use std::fs;

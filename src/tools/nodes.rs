@@ -30,7 +30,8 @@ impl View {
         Ok(())
     }
 
-    /// Returns the name of the cluster of a group's `DurableNode`, or `None` if it has no such node.
+    /// Returns the name of the cluster of a group's `DurableNode`, or `None` if it has no such
+    /// node.
     ///
     /// # Errors
     /// As [`View::metadata`].

@@ -51,8 +51,8 @@ pub(super) const DATABASE: OptionClasses = &[
     ("allow_2pc", Unsafe(FALSE,
         "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),
-    // RocksDB 11.8.1 passes the stale end of a recycled WAL only if the next WAL begins with the next
-    // sequence number (db_impl_open.cc). Ingestion and import take numbers that are in no WAL.
+    // RocksDB 11.8.1 passes the stale end of a recycled WAL only if the next WAL begins with the
+    // next sequence number (db_impl_open.cc). Ingestion and import take numbers that are in no WAL.
     ("recycle_log_file_num", Doubtful(ZERO,
         "after the ingestion of an SST file or the import of a column family, a crash can then lose synced \
          votes and entries")),

@@ -66,6 +66,7 @@ impl Requests {
         reply: Reply,
     ) -> Result<()> {
         let is_command = matches!(action, Action::Propose(_));
+
         match self.accept(node, reconciler, action, sender) {
             Ok(Accepted {
                 request: None,
