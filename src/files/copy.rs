@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, RESERVE_FILE, canonical, check_vacant, check_whole,
-    list, make_dir, sync_dir,
+    list, make_dir, sync_dir, try_hard_link,
 };
 use crate::files::wal_dir;
 
@@ -91,7 +91,7 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let is_immutable = IMMUTABLE_SUFFIXES
         .iter()
         .any(|suffix| name.ends_with(suffix));
-    if is_immutable && fs::hard_link(from, to).is_ok() {
+    if is_immutable && try_hard_link(from, to)? {
         return Ok(());
     }
 
@@ -107,4 +107,26 @@ pub(crate) fn copy_writable(from: &Path, to: &Path) -> io::Result<()> {
     fs::copy(from, to)?;
     let mode = fs::metadata(to)?.permissions().mode();
     fs::set_permissions(to, fs::Permissions::from_mode(mode | OWNER_WRITES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::incremental::link_into;
+
+    /// Regression: the copy after a failed link truncated the file that both names shared.
+    #[test]
+    fn copy_to_an_existing_link_fails_and_keeps_the_original() {
+        let dir = tempfile::tempdir().unwrap();
+        let original = dir.path().join("1.sst");
+        let backup = dir.path().join("backup");
+        fs::write(&original, "data").unwrap();
+        make_dir(&backup).unwrap();
+        link_into(&original, &backup).unwrap();
+
+        link_into(&original, &backup).unwrap_err();
+        copy_file(&original, &backup.join("1.sst")).unwrap_err();
+
+        assert_eq!(fs::read(original).unwrap(), b"data");
+    }
 }

@@ -316,6 +316,18 @@ fn fill_and_move<E: From<Error>>(
     Ok(sync_parent(&partial_dir)?)
 }
 
+/// Creates a hard link, and returns `false` if the caller has to copy the file instead.
+///
+/// # Errors
+/// `to` exists. It may be a link to `from`, so a copy to it could truncate the original.
+pub(crate) fn try_hard_link(from: &Path, to: &Path) -> io::Result<bool> {
+    match fs::hard_link(from, to) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(error),
+        Err(_) => Ok(false),
+    }
+}
+
 fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|e| Error::io("rename", from, e))
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Error, Result};
+use crate::files::fs::try_hard_link;
 
 /// The size of a part: the most bytes that an [`IncrementalFile`] writes between two syncs.
 const PART_LEN: usize = 4 << 20;
@@ -171,10 +172,13 @@ pub(crate) fn copy_into(file: &Path, dir: &Path) -> Result<()> {
         .map_err(|e| Error::io("copy", file, e))
 }
 
-/// Links an immutable file into a directory, or copies it if that fails.
+/// Links an immutable file into a directory, or copies it if no link is possible.
 pub(crate) fn link_into(file: &Path, dir: &Path) -> Result<()> {
-    std::fs::hard_link(file, dir.join(file.file_name().unwrap_or_default()))
-        .or_else(|_| copy_into(file, dir))
+    let link = dir.join(file.file_name().unwrap_or_default());
+    if try_hard_link(file, &link).map_err(|e| Error::io("link", file, e))? {
+        return Ok(());
+    }
+    copy_into(file, dir)
 }
 
 /// Copies a file with its permissions, and syncs the copy.
