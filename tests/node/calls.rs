@@ -414,8 +414,8 @@ fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
 
     // The commit index in this heartbeat names an entry that node 2 no longer has.
     let heartbeat = cluster.heartbeat(1, 2);
-    assert_refused(cluster.node(2).step(heartbeat), Corruption, "new id");
-    assert_refused(cluster.node(2).handle_readies(drop), Failed, "new id");
+    assert_refused(cluster.node(2).step(heartbeat), Corruption, "new Raft id");
+    assert_refused(cluster.node(2).handle_readies(drop), Failed, "new Raft id");
 }
 
 /// A restarted sole voter leads at once, in a new term that it has yet to write. If this write
