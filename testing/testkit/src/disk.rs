@@ -221,6 +221,22 @@ impl Disk {
         Ok(disk)
     }
 
+    /// Resizes a [tmpfs](Disk::tmpfs) so that `bytes` are free. Unlike a [filling](Disk::fill),
+    /// this takes the space at once, so a store cannot begin a flush that then loses its space.
+    ///
+    /// # Errors
+    ///
+    /// The disk is no tmpfs, or its files have grown by more than `bytes` during the call.
+    pub fn resize_to_leave(&self, bytes: u64) -> Result<(), String> {
+        let root = File::open(self.mount_point()).map_err(|e| e.to_string())?;
+        let space = fstatvfs(&root).map_err(|e| e.to_string())?;
+        let used_bytes = (space.blocks() - space.blocks_free()) * space.fragment_size();
+
+        let mut mount = Command::new("mount");
+        mount.args(["-o", &format!("remount,size={}", used_bytes + bytes)]);
+        run(mount.arg(self.mount_point()))
+    }
+
     /// Mounts a copy of the image, as a snapshot of a volume would be.
     pub fn snapshot(&mut self) -> Result<Disk, String> {
         let mut copy = Disk::unmounted(&crate::scratch::memory_dir())?;

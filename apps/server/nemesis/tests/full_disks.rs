@@ -45,14 +45,6 @@ fn noise(seed: u64) -> Vec<u8> {
     bytes
 }
 
-/// Takes all but so many bytes of a disk, which is at no time completely full.
-fn leave_free(disk: &Disk, bytes: u64) {
-    let space = nix::sys::statvfs::statvfs(&disk.mount_point()).unwrap();
-    let taken = space.blocks_available() * space.fragment_size() - bytes;
-    let file = std::fs::File::create(disk.filling()).unwrap();
-    nix::fcntl::posix_fallocate(&file, 0, taken.cast_signed()).unwrap();
-}
-
 /// Starts a server on each disk, and returns it with its address for HTTP.
 fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
     let address = || free_address().unwrap();
@@ -189,7 +181,7 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
     let servers = start(&disks);
 
     for disk in &disks {
-        leave_free(disk, 4 * MIB);
+        disk.resize_to_leave(4 * MIB).unwrap();
     }
     for (server, http) in &servers {
         until_response(*http, "GET /readyz", "503", "disk full");
@@ -207,7 +199,9 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
         server.until_reply("GET first", "$1\r\n1\r\n");
     }
 
-    disks.iter().for_each(|disk| disk.make_room(0));
+    for disk in &disks {
+        disk.resize_to_leave(240 * MIB).unwrap();
+    }
     for (server, http) in &servers {
         until_response(*http, "GET /readyz", "200", "ok");
         server.until_reply("SET key 2", "+OK\r\n");
@@ -238,7 +232,7 @@ fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
     server.until_reply("RAFTSNAPSHOT", "+OK\r\n");
     until_blocking("the snapshot", || (snapshots() == 1).then_some(()));
 
-    leave_free(&disks[0], 4 * MIB);
+    disks[0].resize_to_leave(4 * MIB).unwrap();
     until_blocking("the deletion", || (snapshots() == 0).then_some(()));
 
     server.kill();
