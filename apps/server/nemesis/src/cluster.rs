@@ -2,12 +2,13 @@
 //!
 //! Invariants:
 //! 1. A node exits only on request; any other exit is a finding, except after a full disk,
-//!    corruption or its removal.
+//!    corruption or its removal. A crash is a finding in those cases too.
 //! 2. A cluster is [healthy](Cluster::wait_until_healthy) before and after each history: all nodes
 //!    run, are voters of one configuration, and have applied all committed entries.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use raft_rocks_grpc::AdminClient;
@@ -32,6 +33,25 @@ pub enum Preload {
     Shim,
     /// The nodes run without the shim.
     Nothing,
+}
+
+/// The way in which a node is expected to exit by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// With code 0, as after its removal.
+    Success,
+    /// With code 1 and an error, as after a failed write or corruption.
+    Error,
+}
+
+impl Exit {
+    /// Returns whether a process has exited in this way. A panic or a signal matches neither.
+    fn matches(self, status: ExitStatus) -> bool {
+        match self {
+            Exit::Success => status.code() == Some(0),
+            Exit::Error => status.code() == Some(1),
+        }
+    }
 }
 
 /// A cluster.
@@ -170,9 +190,10 @@ impl Cluster {
     /// Waits until a node has exited by itself, and returns its last line.
     ///
     /// # Errors
-    /// The node did not exit in time.
-    pub async fn wait_for_exit(&mut self, at: usize) -> Result<String> {
-        Ok(try_until("the node exits", async || self.take_exited(at)).await?)
+    /// The node did not exit in time, or not as expected.
+    pub async fn wait_for_exit(&mut self, at: usize, expected: Exit) -> Result<String> {
+        let exited = async || self.take_exited(at, expected).transpose();
+        try_until("the node exits", exited).await?
     }
 
     /// Returns the lines in which leaders have reported replicas with other changes than theirs.
@@ -208,14 +229,26 @@ impl Cluster {
 
     /// Forgets the process of a node that has exited by itself. Returns its last line, or `None` if
     /// the node runs or was stopped.
-    pub fn take_exited(&mut self, at: usize) -> Option<String> {
-        let node = self.nodes.get_mut(at)?;
-        node.exit_status()?;
-        let log = node.log();
+    ///
+    /// # Errors
+    /// There is no such node, or it has exited in another way than expected.
+    pub fn take_exited(&mut self, at: usize, expected: Exit) -> Result<Option<String>> {
+        let node = self.nodes.get_mut(at).context("unknown node")?;
+        let Some(status) = node.exit_status() else {
+            return Ok(None);
+        };
+
         // The process has ended, so the drop of its handle kills nothing.
         drop(node.take_process());
         self.dialers.remove(at);
-        Some(log.lines().next_back().unwrap_or_default().to_owned())
+
+        let last_line = node.last_line();
+        ensure!(
+            expected.matches(status),
+            "node {} should have exited with {expected:?}, but had {status}: {last_line}",
+            node.number
+        );
+        Ok(Some(last_line))
     }
 
     fn take_process(&mut self, at: usize) -> Result<Process> {
@@ -333,8 +366,7 @@ impl Cluster {
         self.nodes.iter_mut().find_map(|node| {
             let status = node.exit_status()?;
             let number = node.number;
-            let log = node.log();
-            let last = log.lines().next_back().unwrap_or_default();
+            let last = node.last_line();
             Some(format!("node {number} exited by itself, {status}: {last}"))
         })
     }

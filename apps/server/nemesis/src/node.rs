@@ -23,6 +23,8 @@ const SMALL_SCRUB_KIB: u64 = 1 << 10;
 pub struct Flags {
     /// `--durability`.
     pub durability: &'static str,
+    /// `--consistency`.
+    pub consistency: &'static str,
     /// `--redirect`.
     pub redirect: &'static str,
     /// `--tick-ms`.
@@ -36,10 +38,11 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// Creates flags under which acknowledged writes survive a power cut.
+    /// Creates flags under which reads are linearizable, and writes survive a power cut.
     pub fn new(tick_ms: u64, keep_entries: u64) -> Self {
         Flags {
             durability: "high",
+            consistency: "high",
             redirect: "forward",
             tick_ms,
             keep_entries,
@@ -178,7 +181,7 @@ impl Node {
         add("--peer-listen", &addresses.peer);
         add("--advertise", &addresses.advertised);
         add("--durability", &flags.durability);
-        add("--consistency", &"high");
+        add("--consistency", &flags.consistency);
         add("--redirect", &flags.redirect);
         add("--tick-ms", &flags.tick_ms);
         add("--keep-entries", &flags.keep_entries);
@@ -252,6 +255,12 @@ impl Node {
     pub fn log(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Returns the last line of the output, which has the error of a node that has failed.
+    pub fn last_line(&self) -> String {
+        let log = self.log();
+        log.lines().next_back().unwrap_or_default().to_owned()
     }
 }
 

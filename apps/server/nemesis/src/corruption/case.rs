@@ -4,7 +4,8 @@
 //! 1. Only one node has corrupt files at a time. If it keeps its store, corruption may remain in
 //!    it, so the next case has the same node.
 //! 2. All nodes are voters and up to date before a case.
-//! 3. If that node exits, it starts again with an empty directory. No other node may exit.
+//! 3. If that node exits with an error, it starts again with an empty directory. It may not crash,
+//!    and no other node may exit.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use raft_rocks_testkit::{copy_dir, try_until};
 use super::files::{Strike, strike};
 use super::keys::{Difference, Keys};
 use crate::admin::Stats;
-use crate::cluster::{Cluster, Preload, is_healthy};
+use crate::cluster::{Cluster, Exit, Preload, is_healthy};
 use crate::node::Flags;
 use crate::process::Program;
 
@@ -247,7 +248,7 @@ impl Subject {
     }
 
     async fn stop(&mut self, at: usize, how: Moment) -> Result<()> {
-        if let Some(exit) = self.cluster.take_exited(at) {
+        if let Some(exit) = self.cluster.take_exited(at, Exit::Error)? {
             self.exits.push(exit);
             return Ok(());
         }
@@ -333,7 +334,7 @@ impl Subject {
     /// Replaces the store of a corrupt node that has exited.
     fn replace_exited_store(&mut self) -> Result<()> {
         for at in 0..NODES {
-            if let Some(exit) = self.cluster.take_exited(at) {
+            if let Some(exit) = self.cluster.take_exited(at, Exit::Error)? {
                 self.exits.push(exit);
                 ensure!(self.suspect == Some(at), "an intact node has exited");
                 self.cluster.replace_store(at)?;

@@ -5,6 +5,7 @@ use raft_rocks_testkit::try_until;
 
 use super::Injector;
 use crate::admin;
+use crate::cluster::Exit;
 use crate::corruption::strike_data;
 
 impl Injector<'_> {
@@ -27,12 +28,13 @@ impl Injector<'_> {
     }
 
     /// Waits until a restarted node has read its whole store and knows of no corruption, which
-    /// would otherwise appear during a later fault. Replaces the store if the node exits instead.
+    /// would otherwise appear during a later fault. Replaces the store if the node exits with an
+    /// error instead.
     async fn wait_for_scrub(&mut self, at: usize) -> Result<()> {
         let address = self.cluster.node(at)?.addresses.http;
         let scrubbed = try_until("the node has checked its store", async || {
-            if self.cluster.take_exited(at).is_some() {
-                return Some(self.cluster.replace_store(at));
+            if let Some(exit) = self.cluster.take_exited(at, Exit::Error).transpose() {
+                return Some(exit.and_then(|_| self.cluster.replace_store(at)));
             }
 
             let metrics = admin::metrics(address).await?;

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::Injector;
 use crate::admin;
+use crate::cluster::Exit;
 use crate::shim::Counter;
 
 /// Timeout for a node that responds after it has resumed.
@@ -91,7 +92,7 @@ impl Injector<'_> {
         let control = self.cluster.node(at)?.control()?;
 
         control.refuse_writes(Some(error))?;
-        let last_line = self.cluster.wait_for_exit(at).await?;
+        let last_line = self.cluster.wait_for_exit(at, Exit::Error).await?;
         ensure!(
             last_line.contains(logged),
             "the node has exited for another reason: {last_line}"

@@ -5,6 +5,7 @@ use raft_rocks_testkit::try_until;
 
 use super::Injector;
 use crate::admin::{self, StatsClient};
+use crate::cluster::Exit;
 
 impl Injector<'_> {
     /// Removes a node and wipes its disk. It joins again with a new id at its old address.
@@ -26,7 +27,7 @@ impl Injector<'_> {
         try_until("the member is removed", is_removed).await?;
         self.wait_for_progress().await?;
 
-        self.cluster.wait_for_exit(removed).await?;
+        self.cluster.wait_for_exit(removed, Exit::Success).await?;
         let highest_id = self.cluster.nodes.iter().map(|node| node.id).max();
         let node = self.cluster.nodes.get_mut(removed);
         node.context("unknown node")?.id = highest_id.unwrap_or(0) + 1;
