@@ -192,7 +192,10 @@ async fn confirm_move_lets_node_run_at_new_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_refuses_entries_of_other_cluster() {
     let other = Cluster::of(1).await;
-    let mut cluster = Cluster::of(1).await;
+    let mut cluster = Cluster::default();
+    // With its data in the store, the node would not need an applied entry.
+    cluster.configure = Box::new(|settings| settings.config.backend = Backend::Memory);
+    cluster.start_all(1).await;
     for instance in [&other.nodes[&1], &cluster.nodes[&1]] {
         instance.node().propose(encode(&[])).await.unwrap();
     }
@@ -205,10 +208,15 @@ async fn repair_refuses_entries_of_other_cluster() {
     let output = ctl_once([
         "repair",
         store.to_str().unwrap(),
+        "--yes",
         "--from",
         &other.peer_address(1),
     ]);
+    assert_eq!(output.code, LOST, "{output}");
     assert!(output.stderr.contains("another cluster"), "{output}");
+
+    let verified = ctl_once(["verify", store.to_str().unwrap()]);
+    assert_eq!(verified.code, LOST, "{verified}");
     other.shutdown().await;
 }
 

@@ -1,6 +1,7 @@
 //! Corrupt and lost stores, which an operator replaces.
 #![allow(
     clippy::unwrap_used,
+    clippy::expect_used,
     clippy::indexing_slicing,
     reason = "a failed test may panic"
 )]
@@ -43,10 +44,10 @@ fn corrupt_table(dir: &Path, kind: Table) {
     table.write_all_at(&[0; 100_000], 100_000).unwrap();
 }
 
-/// Starts a cluster that checks its stores all the time. The third node has tables with 100 keys of
-/// the returned value.
-fn cluster_with_tables() -> (common::Servers, String) {
-    let mut cluster = common::processes(&["--scrub-kib", "4000"]);
+/// Starts a cluster with these flags. Its third node has tables with 100 keys of the returned
+/// value.
+fn cluster_with_tables(flags: &[&str]) -> (common::Servers, String) {
+    let mut cluster = common::processes(flags);
     // Random letters keep their size in a compressed table.
     let mut rng = fastrand::Rng::with_seed(1);
     let value = String::from_iter((0..10_000).map(|_| rng.alphanumeric()));
@@ -82,7 +83,7 @@ fn corrupt_store_is_refused_with_its_remedy() {
 #[test]
 fn corrupt_table_ends_a_running_node_with_its_remedy() {
     for kind in [Table::Log, Table::Data] {
-        let (mut cluster, value) = cluster_with_tables();
+        let (mut cluster, value) = cluster_with_tables(&["--scrub-kib", "4000"]);
         corrupt_table(&cluster.nodes[2].dir, kind);
         assert_eq!(cluster.nodes[2].wait().code(), Some(1));
         assert!(cluster.nodes[2].log().contains(REMEDY));
@@ -91,6 +92,24 @@ fn corrupt_table_ends_a_running_node_with_its_remedy() {
         cluster.replace(2);
         cluster.nodes[2].until_reply("GET k15", &format!("$10000\r\n{value}\r\n"));
     }
+}
+
+/// No scrub runs in the background, so only the client's read can find the corruption.
+#[test]
+fn read_of_a_corrupt_table_fails_and_ends_the_node() {
+    let (mut cluster, value) = cluster_with_tables(&["--scrub-kib", "0"]);
+    let node = &mut cluster.nodes[2];
+    corrupt_table(&node.dir, Table::Data);
+
+    let intact = format!("$10000\r\n{value}\r\n");
+    let mut replies = (0..100).map(|n| node.ask(&format!("GET k{n}")));
+    let failed = replies.find(|reply| reply.as_ref() != Some(&intact));
+
+    // The exit can overtake the error reply.
+    let reply = failed.expect("all reads have succeeded");
+    assert!(reply.is_none_or(|reply| reply.starts_with("-ERR")));
+    assert_eq!(node.wait().code(), Some(1));
+    assert!(node.log().contains(REMEDY));
 }
 
 #[test]
