@@ -34,7 +34,7 @@ pub(crate) struct Place {
 #[derive(Default)]
 pub(crate) struct Waiters {
     /// The waiting requests, in the order of arrival.
-    byte_ranges: Vec<Place>,
+    places: Vec<Place>,
     next_number: u64,
     /// The bytes of all unbounded requests so far.
     unbounded_accepted: u64,
@@ -55,14 +55,13 @@ impl Waiters {
     /// Adds a waiting request behind all others, and returns its place.
     pub(crate) fn add(&mut self, size: Size) -> Place {
         let place = self.last_place(size);
-        self.byte_ranges.push(place);
+        self.places.push(place);
         self.next_number += 1;
         place
     }
 
     pub(crate) fn remove(&mut self, place: Place) {
-        self.byte_ranges
-            .retain(|other| other.number != place.number);
+        self.places.retain(|other| other.number != place.number);
     }
 
     /// Records that a request has received its capacity.
@@ -90,7 +89,7 @@ impl Waiters {
         }
 
         let earlier_waiting_bytes: u64 = self
-            .byte_ranges
+            .places
             .iter()
             .take_while(|other| other.number < place.number)
             .map(|other| other.size.bytes as u64)
