@@ -109,7 +109,8 @@ impl MemoryBudget {
     /// Registers an open store, which reduces the shares of the other stores until the returned
     /// share is dropped.
     pub(crate) fn add(&self) -> MemoryShare {
-        let size = Arc::default();
+        // The store keeps the size of its memtables in this counter, and the budget reads it.
+        let size = Arc::new(AtomicU64::new(0));
         self.change_stores(|stores| stores.push(Arc::downgrade(&size)));
         MemoryShare {
             budget: self.clone(),

@@ -121,6 +121,12 @@ impl Segments {
         tag.with_key(&keys::entry_in_segment(self.latest(), group, 0))
     }
 
+    /// Returns the number of the segment that takes new entries. `switches` counts the WALs that
+    /// were begun since the open, each of which has sealed one segment.
+    pub(super) fn newest(&self, switches: u64) -> u64 {
+        self.first + switches
+    }
+
     /// Adds the batches to `out`, with the number of the newest segment in the keys of their
     /// entries. Applies their changes of entries to the map, and adds the changed records of the
     /// map to `out` too. Also updates `latest`.
@@ -135,7 +141,7 @@ impl Segments {
     ) -> Result<()> {
         let mut map = self.map.lock();
         let mut edits = Vec::new();
-        let segment = self.first + switches;
+        let segment = self.newest(switches);
         self.latest.store(segment, Ordering::Relaxed);
 
         for batch in batches {

@@ -564,6 +564,18 @@ impl Space {
         self.reserve_for_copy(wal, purpose, bytes, wal_bytes)
     }
 
+    /// Reserves the space for a move of `bytes` of entries. They are written twice: to the WAL, and
+    /// by the next flush to an SST file.
+    fn reserve_for_move(
+        &self,
+        wal: &Wal,
+        purpose: Purpose,
+        bytes: u64,
+    ) -> Result<CopyReservations> {
+        let wal_bytes = bytes;
+        self.reserve_for_copy(wal, purpose, bytes, wal_bytes)
+    }
+
     /// Reserves the space for a move or a compaction that writes `bytes` to SST files and
     /// `wal_bytes` to the WAL.
     fn reserve_for_copy(

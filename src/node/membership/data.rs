@@ -9,7 +9,8 @@
 //! metadata record:                           | index: 8 | bytes |
 //! ```
 //!
-//! The index is big-endian. A leader sends its current value, which can be newer than the snapshot.
+//! The index is big-endian. An *offer* begins the [transfer](crate::node::snapshot) of a snapshot
+//! in chunks. A leader sends its current value, which can be newer than the snapshot.
 
 use raft::Ready;
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
@@ -50,9 +51,11 @@ impl MembershipData {
         })
     }
 
-    /// Adds a write to `batch` that stores `bytes` at `index`, as the first value of a new cluster.
-    /// `self` is the value that the store has now. If that is unset and `bytes` is empty, the batch
-    /// is returned unchanged.
+    /// Adds a write to `batch` that replaces this stored value by `bytes` at `index`.
+    ///
+    /// A bootstrap and a recovery call this when they begin a new cluster. After a recovery, the
+    /// store may have a value of the former cluster, which even empty `bytes` must replace. If it
+    /// has none and `bytes` is empty, the store needs no record, and the batch stays unchanged.
     pub(in crate::node) fn replace_in<'a>(
         &self,
         batch: Batch<'a>,
@@ -99,6 +102,7 @@ pub(in crate::node) struct MembershipRecord {
     /// The newest value that has arrived with a snapshot since a Ready last stored a snapshot. It
     /// is valid even if raft-rs has ignored its snapshot, because nodes send only committed values.
     received: MembershipData,
+    /// The size of the largest value that is sure to fit in an envelope next to a snapshot.
     bytes_max: u64,
 }
 
@@ -146,7 +150,9 @@ impl MembershipRecord {
             return;
         }
 
-        // The value may be from a time with a higher limit, but the follower needs it all the same.
+        // The value may have been stored while `envelope_bytes_max` was higher. The transport may
+        // then drop this envelope as too large. Send it all the same, because the follower cannot
+        // use the snapshot without the value.
         if let Err(error) = check_size("membership data", &self.stored.bytes, self.bytes_max) {
             log::warn!(
                 "the snapshot for node {} may not arrive: {error}",

@@ -63,7 +63,8 @@ fn unfinished_sst_bytes(families: &Families) -> u64 {
     let database_bytes = families.store_sst_bytes() + families.application_sst_bytes();
 
     // Until a compaction ends, RocksDB 11.8 deletes no file that is newer than its start, not even
-    // a dropped segment (`VersionSet::GetObsoleteFiles`).
+    // a dropped segment (`VersionSet::GetObsoleteFiles`). Such obsolete files can be large, and
+    // must not count as output.
     let Ok(Some(obsolete_bytes)) = families
         .rocks
         .property_int_value("rocksdb.obsolete-sst-files-size")

@@ -9,6 +9,9 @@
 //! 3. A rewrite holds a reservation of disk space for its output.
 //! 4. The caller holds the checkpoint lock, because RocksDB would not delete the inputs during a
 //!    checkpoint.
+//!
+//! The [parent module](super) defines the terms of disk space, and
+//! [`segments`](crate::rocks::segments) the families of entries.
 
 use std::sync::atomic::Ordering;
 
@@ -250,8 +253,8 @@ impl Db {
     /// `Ok` without a compaction if the family is gone or suspended, or if a close cancels the
     /// read.
     ///
-    /// Before the compaction, this may write tombstones for group 0 and flush all families. The
-    /// caller holds the reservation and the guard from `Compactions::start`.
+    /// RocksDB reports no result of the compaction, so `Ok` does not prove that it has freed space.
+    /// The caller holds the reservation and the guard from `Compactions::start`.
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
         let iterator = self.health.scrub_iterator(family);
@@ -282,18 +285,7 @@ impl Db {
             return Ok(());
         }
 
-        let is_whole_family = rewrite.keys.is_none();
-        if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
-            self.delete_dead_of_group_zero()?;
-        }
-
-        let is_raft_or_states = self.families.is_store_family(family) && !has_segments(family);
-        if is_whole_family || is_raft_or_states {
-            // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
-            // the old WALs, and a repair needs all families flushed up to the same write.
-            self.wal.seal()?;
-        }
-        self.wal.expect_flush(family)?;
+        self.prepare_compaction(rewrite)?;
 
         // By default, a manual compaction does not rewrite the last level on its own. Both settings
         // force it to; `ForceOptimized` skips the files that this compaction has just written.
@@ -311,6 +303,32 @@ impl Db {
         self.wal.sync_if_needed()?;
         self.log_rewrite(rewrite);
         Ok(())
+    }
+
+    /// Makes the writes and flushes that must precede the compaction of a rewrite, and tells the
+    /// WAL that RocksDB may now flush by itself (precaution 1).
+    fn prepare_compaction(&self, rewrite: &Rewrite) -> Result<()> {
+        let family = &rewrite.family;
+        let is_whole_family = rewrite.keys.is_none();
+
+        // Without tombstones, RocksDB would copy the deleted entries of group 0 too.
+        if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
+            self.delete_dead_of_group_zero()?;
+        }
+
+        // RocksDB first flushes the rewritten family if its memtable has keys in the range, but no
+        // other family. Those would keep the old WALs, and a repair needs all families flushed up
+        // to the same write. So seal the newest segment, which flushes them all.
+        //
+        // The state records are overwritten all the time, so their memtable nearly always has such
+        // keys. A merge of small files of entries or rows covers only a narrow range. It goes
+        // without the seal, which would leave the next small file.
+        let has_state_records = self.families.is_store_family(family) && !has_segments(family);
+        if is_whole_family || has_state_records {
+            self.wal.seal()?;
+        }
+
+        self.wal.expect_flush(family)
     }
 
     /// Logs a rewrite that was not cancelled. RocksDB reports no result, so the message includes

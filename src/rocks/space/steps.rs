@@ -2,7 +2,8 @@
 //!
 //! A *drop* deletes an SST file that has no live entry. A *move* writes the live entries of a file
 //! to the newest segment, so that the file can be dropped. It works in small steps, each of which
-//! reads entries without a lock and then writes those that are still live.
+//! reads entries without a lock and then writes those that are still live. The [parent
+//! module](super) defines the kinds of reservations.
 //!
 //! Invariants:
 //! 1. An SST file is dropped only under the writer's lock, if the segment map has no entry in its
@@ -182,9 +183,9 @@ impl Db {
             Purpose::Reclaim
         };
         let mut remaining_bytes = sst.usage.live;
-        let mut reservations =
-            self.space
-                .reserve_for_copy(&self.wal, purpose, remaining_bytes, remaining_bytes)?;
+        let mut reservations = self
+            .space
+            .reserve_for_move(&self.wal, purpose, remaining_bytes)?;
 
         // Moved entries are likely to outlive new entries. If they are large enough, a seal before
         // and after the move keeps them in a segment of their own.
@@ -193,8 +194,7 @@ impl Db {
 
         // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
         // newest segment if RocksDB has flushed by itself.
-        let newest_segment = || segments.first + self.wal.switches();
-        let is_sealed = || *span.end() < newest_segment();
+        let is_sealed = || *span.end() < segments.newest(self.wal.switches());
         if gets_separate_segment || !is_sealed() {
             self.wal.seal()?;
         }
@@ -214,16 +214,15 @@ impl Db {
             let bytes = records.map(Vec::len).sum::<usize>() as u64;
             if bytes > remaining_bytes {
                 // The reservation was based on mean entry sizes, and these entries are larger.
-                reservations = self
-                    .space
-                    .reserve_for_copy(&self.wal, purpose, bytes, bytes)?;
+                reservations = self.space.reserve_for_move(&self.wal, purpose, bytes)?;
             }
 
             self.write_moved(&step)?;
             self.wal.sync()?;
 
-            // The entries are in a memtable now. After a measurement the permanent reservations
-            // cover them, so the reservations of the move can shrink.
+            // The entries of this step are in the WAL and in a memtable now. `refresh` measures the
+            // memtable, and adds them to the space that the store sets aside for its next flush.
+            // The move's own reservations then need to cover only the entries that are left.
             self.space.refresh();
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
             reservations.for_wal.resize(remaining_bytes);

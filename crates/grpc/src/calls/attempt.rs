@@ -71,7 +71,8 @@ impl Call {
             Task::Lead { action, .. } => Some(action),
             _ => None,
         };
-        let _reservation = self.reserve(action, 0).await?;
+        let overhead_bytes = 0;
+        let _reservation = self.reserve(action, overhead_bytes).await?;
 
         let (sender, response) = oneshot::channel();
         self.shared.mailbox.push_task(

@@ -1,4 +1,7 @@
 //! The addresses that a node knows, and the senders that it accepts.
+//!
+//! A *contact* is a member's Raft id, number and address. The replicated [table](super::table) of
+//! members has one for each member, and explains the difference between an id and a number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,8 +91,9 @@ impl AddressBook {
         }
         self.check(sender)?;
 
-        // Evict the highest id, because the leader assigns ids in ascending order. An evicted
-        // member is added again with its next message.
+        // The leader assigns ids without gaps, so those of real members follow the table's closely.
+        // The highest id is thus the most likely one to come from a faulty peer. If it was a real
+        // member after all, its next message adds it again.
         if self.announced.len() >= Self::ANNOUNCED_MAX {
             self.announced.pop_last();
         }
