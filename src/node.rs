@@ -95,7 +95,8 @@ pub use self::options::NodeConfig;
 /// [`adopt`](Self::adopt) or [`recover`](Self::recover). Each later one is
 /// [`restart`](Self::restart).
 ///
-/// The transport may lose, repeat and reorder messages. No message exceeds
+/// The transport may lose, repeat and reorder messages. The node forwards no messages of others, so
+/// a transport can compare the sender of each with the peer of its connection. No message exceeds
 /// [`NodeConfig::envelope_bytes_max`], because a large snapshot travels in chunks. The node does
 /// nothing else while it restores a snapshot. The same holds while it creates one, unless the
 /// machine can [freeze](StateMachine::freeze) its state for another thread.

@@ -129,9 +129,17 @@ impl<M: StateMachine> DurableNode<M> {
                 return Ok(());
             }
 
-            // Only plain `RawNode`s send these requests. Drop them on a follower, where raft-rs
-            // would forward them to the leader.
-            MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
+            // On a follower, raft-rs would forward these requests to the leader under the id of
+            // their first sender. A transport that authenticates its peers takes such a message for
+            // a forgery. The sender of a `ReadIndex` request repeats it at its next tick.
+            MessageType::MsgPropose
+            | MessageType::MsgTransferLeader
+            | MessageType::MsgReadIndex
+                if !is_leader =>
+            {
+                return Ok(());
+            }
+
             MessageType::MsgTimeoutNow => {
                 // The leader asks this node to campaign, which has to wait until its log is written
                 // and applied.
@@ -139,7 +147,7 @@ impl<M: StateMachine> DurableNode<M> {
                 return Ok(());
             }
 
-            MessageType::MsgReadIndex if is_leader => {
+            MessageType::MsgReadIndex => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }
             MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {

@@ -68,6 +68,26 @@ fn read_is_repeated_a_tick_after_the_loss_of_its_request_or_response() {
     }
 }
 
+/// Regression: the former leader forwarded the request under the id of node 2. The gRPC runtime
+/// refused that message, and closed the stream to the new leader.
+#[test]
+fn former_leader_forwards_no_read_request() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    let read = cluster.node(2).read();
+    let request = cluster.output(2).remove(0);
+    assert_eq!(request.message().get_msg_type(), MsgReadIndex);
+
+    cluster.node(1).hand_over_to(3).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.node(1).leader(), Some(3));
+
+    cluster.node(1).step(request).unwrap();
+    assert!(cluster.output(1).is_empty());
+
+    cluster.tick(&[2], 1);
+    assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
+}
+
 /// Two reads begin after the follower has confirmed the round of an earlier one.
 #[test]
 fn reads_during_a_round_share_the_next_one() {

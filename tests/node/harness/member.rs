@@ -311,6 +311,9 @@ impl Member {
                     .borrow_mut()
                     .on_sent(self.id, envelope.message(), &probe.storage);
             }
+            if !self.is_plain {
+                assert_eq!(envelope.message().from, self.id, "{envelope:?}");
+            }
             if shared.history.is_some() && !self.is_plain {
                 shared.payload.borrow_mut().record(&envelope);
             }
