@@ -166,7 +166,8 @@ pub async fn become_member(
     }
 
     let marker = Marker::member(&config.dir, config.backend);
-    let is_new = status.phase == Phase::Empty && !marker.exists();
+    let was_member = marker.exists();
+    let is_new = status.phase == Phase::Empty && !was_member;
     if is_new && is_local && !config.expects_cluster() {
         node.with_timeout(Duration::MAX).init().await?;
         status = node.status();
@@ -177,6 +178,10 @@ pub async fn become_member(
         let progress = match phase {
             Phase::Running => break,
             Phase::Stopped => return Ok(node.stopped().await?),
+            Phase::Empty if was_member => {
+                "waiting for a cluster: this node has lost its store; start the other members, or \
+                 restore a backup; `raft-rocks-ctl init` would create a cluster without the data"
+            }
             Phase::Empty if config.await_invitation => {
                 "waiting for an invitation: add this node from a member"
             }

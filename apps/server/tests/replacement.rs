@@ -12,7 +12,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use common::{Cluster, Server};
+use common::{Cluster, Server, free_address};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::testing::change_value;
 use raft_rocks_testkit::copy_dir;
@@ -110,6 +110,22 @@ fn read_of_a_corrupt_table_fails_and_ends_the_node() {
     assert!(reply.is_none_or(|reply| reply.starts_with("-ERR")));
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains(REMEDY));
+}
+
+/// Regression: the node only advised `init`, which would have replaced the data by an empty cluster.
+#[test]
+fn node_that_has_lost_its_store_says_so() {
+    let mut cluster = common::processes(&[]);
+    cluster.assert_serving();
+    for node in &mut cluster.nodes {
+        node.kill();
+    }
+
+    let dir = &cluster.nodes[2].dir;
+    fs::remove_dir_all(dir.join("store")).unwrap();
+    let mut command = cluster.command(&["--id", "3", "--join", &cluster.first().peers]);
+    let node = Server::start_at(&mut command, dir, &free_address(), &free_address());
+    node.wait_for_line("this node has lost its store", 1);
 }
 
 #[test]
