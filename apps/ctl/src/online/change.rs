@@ -106,7 +106,9 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
     // A removal concerns all stores with this id, which an address does not suggest.
     if view.is_being_replaced(*id) && args.member != id.to_string() {
         return Err(Failure::refused(format!(
-            "node {id} is being replaced; `raft-rocks-ctl remove {id}` removes both of its stores"
+            "node {id} has a second store, which is to replace the first; to cancel that, stop the \
+             new node, and the leader removes it; `raft-rocks-ctl remove {id}` removes both stores \
+             and retires the id"
         )));
     }
 
