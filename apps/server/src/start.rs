@@ -178,12 +178,12 @@ pub async fn become_member(
         let progress = match phase {
             Phase::Running => break,
             Phase::Stopped => return Ok(node.stopped().await?),
+            Phase::Empty if config.await_invitation => {
+                "waiting for an invitation: add this node from a member"
+            }
             Phase::Empty if was_member => {
                 "waiting for a cluster: this node has lost its store; start the other members, or \
                  restore a backup; `raft-rocks-ctl init` would create a cluster without the data"
-            }
-            Phase::Empty if config.await_invitation => {
-                "waiting for an invitation: add this node from a member"
             }
             Phase::Empty => {
                 "waiting for a cluster: start the nodes of --join, or run `raft-rocks-ctl init` once \
