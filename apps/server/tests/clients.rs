@@ -351,7 +351,7 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
         .filter_map(|block| Some(block.split_once("```")?.0))
         .collect();
 
-    let build = "cargo build --release -p raft-rocks-server -p raft-rocks-ctl --features raft-rocks-ctl/cluster\n";
+    let build = "cargo build --release -p raft-rocks-server -p raft-rocks-ctl --features cluster\n";
     assert!(commands.contains(build), "{commands}");
     let commands = commands.replace(build, "").replace(
         "target/release/raft-rocks-server",
