@@ -1,6 +1,5 @@
 //! The client of the service for administration.
 
-use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use crate::net::tls::Tls;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
 use crate::service::TIMEOUT_KEY;
 use crate::shared::BUDGET_BYTES;
+use crate::status::settled_voters;
 
 /// The further time in which a node can report its own timeout, whose error says more than ours.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -232,10 +232,10 @@ impl AdminClient {
 }
 
 impl StatusResponse {
-    /// Returns the numbers of the voters, in ascending order.
+    /// Returns the numbers of the voters, as [`Status::voters`](crate::Status::voters) does.
     pub fn voters(&self) -> Vec<u64> {
-        let voters = self.members.iter().filter(|member| member.is_voter);
-        Vec::from_iter(BTreeSet::from_iter(voters.map(|member| member.number)))
+        let members = self.members.iter();
+        settled_voters(members.map(|member| (member.number, member.is_voter)))
     }
 }
 

@@ -37,13 +37,30 @@ pub struct Status {
 }
 
 impl Status {
-    /// Returns the numbers of the voters, in ascending order.
+    /// Returns the numbers of the voters, in ascending order. A number is missing while a new store
+    /// replaces its member, because the old store is usually lost, and the new one does not vote.
+    ///
+    /// A voter may be down all the same. Use [`check_ready`](crate::Node::check_ready) to decide
+    /// whether the next node may be stopped.
     pub fn voters(&self) -> Vec<u64> {
-        let voters = self.members.iter().filter(|member| member.is_voter);
-        let mut numbers = Vec::from_iter(voters.map(|member| member.number));
-        numbers.sort_unstable();
-        numbers
+        let members = self.members.iter();
+        settled_voters(members.map(|member| (member.number, member.is_voter)))
     }
+}
+
+/// Returns the numbers that exactly one member has, if that member votes. Each pair is the number
+/// of a member, and whether it votes.
+pub(crate) fn settled_voters(members: impl Iterator<Item = (u64, bool)>) -> Vec<u64> {
+    let mut members = Vec::from_iter(members);
+    members.sort_unstable();
+
+    let mut voters = Vec::new();
+    for stores in members.chunk_by(|a, b| a.0 == b.0) {
+        if let [(number, true)] = stores {
+            voters.push(*number);
+        }
+    }
+    voters
 }
 
 /// The phases of a node's life.

@@ -128,9 +128,10 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
     let Member {
         number: id,
         address,
+        is_voter,
         ..
     } = find_member(&view, &args.member)?;
-    if !view.status.voters().contains(id) {
+    if !is_voter {
         let message = format!("node {id} is a learner; promote it with `raft-rocks-ctl add {id}`");
         return Err(Failure::refused(message));
     }

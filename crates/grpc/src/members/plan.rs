@@ -57,7 +57,7 @@ pub(crate) fn next_change(
             None if is_promotable(row) => Change::to(table.clone(), configuration),
             // Complete the replacement.
             Some(old)
-                if liveness.dead.contains(&old.id) && liveness.caught_up.contains(&row.id) =>
+                if liveness.is_gone(old, &row.address) && liveness.caught_up.contains(&row.id) =>
             {
                 removal_of(old)
             }

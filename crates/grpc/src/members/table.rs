@@ -35,6 +35,14 @@ pub(crate) struct Liveness {
     pub dead: BTreeSet<u64>,
 }
 
+impl Liveness {
+    /// Returns whether the store of `row` may be replaced by one that runs at `new_address`. Two
+    /// stores cannot share an address, so the leader need not wait for the old one's silence then.
+    pub(crate) fn is_gone(&self, row: &MemberRow, new_address: &str) -> bool {
+        row.address == new_address || self.dead.contains(&row.id)
+    }
+}
+
 impl MemberRow {
     pub(crate) fn contact(&self) -> Contact {
         Contact {
@@ -225,7 +233,7 @@ impl MemberTable {
                     )));
                 }
 
-                self.remove_dead_replacement(number, liveness)?;
+                self.remove_earlier_replacement(number, &joiner.address, liveness)?;
                 member.desired_role()
             }
             None if self.needs_invitation && !join.is_invited => {
@@ -276,12 +284,17 @@ impl MemberTable {
     }
 
     /// Removes an earlier replacement of a member, because a number can have only one. Fails unless
-    /// that store has been silent for long enough to count as dead.
-    fn remove_dead_replacement(&mut self, number: u64, liveness: &Liveness) -> Result<()> {
+    /// that store is [gone](Liveness::is_gone).
+    fn remove_earlier_replacement(
+        &mut self,
+        number: u64,
+        new_address: &str,
+        liveness: &Liveness,
+    ) -> Result<()> {
         let Some(replacement) = self.replacement_of(number) else {
             return Ok(());
         };
-        if !liveness.dead.contains(&replacement.id) {
+        if !liveness.is_gone(replacement, new_address) {
             return Err(Error::unavailable(format!(
                 "another store at {} is replacing node {number}, and has not been silent for long",
                 replacement.address

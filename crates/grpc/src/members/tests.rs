@@ -38,9 +38,9 @@ fn two_voters() -> MemberTable {
     table
 }
 
-/// Returns a table in which the id 3 replaces the id 2.
+/// Returns a table in which the id 3 replaces the id 2, at another address.
 fn replacing() -> MemberTable {
-    join(&two_voters(), 2, "b", "C").unwrap()
+    join(&two_voters(), 2, "c", "C").unwrap()
 }
 
 fn edit(table: &MemberTable, kind: Kind, sender: &Contact) -> Result<MemberTable> {
@@ -149,6 +149,12 @@ fn further_store_replaces_only_a_lost_replacement() {
 }
 
 #[test]
+fn further_store_takes_over_at_once_at_the_address_of_a_replacement() {
+    let table = join(&replacing(), 2, "c", "D").unwrap();
+    assert_eq!(ids(&table), [1, 2, 4]);
+}
+
+#[test]
 fn former_address_is_not_published_again() {
     let moved = contact(2, 2, "c", 1);
     let table = edit(&two_voters(), Kind::Publish(vec![1]), &moved).unwrap();
@@ -180,6 +186,15 @@ fn swap_is_one_change_and_needs_a_lost_member_and_a_caught_up_replacement() {
     assert_eq!(plan(&table, &liveness(&[], &[2, 3])), None);
 
     let swap = plan(&table, &liveness(&[3], &[2])).unwrap();
+    assert_eq!(swap.steps, [(RemoveNode, 2), (AddNode, 3)]);
+}
+
+#[test]
+fn swap_at_the_same_address_needs_only_a_caught_up_replacement() {
+    let table = join(&two_voters(), 2, "b", "C").unwrap();
+    assert_eq!(plan(&table, &liveness(&[], &[])), None);
+
+    let swap = plan(&table, &liveness(&[3], &[])).unwrap();
     assert_eq!(swap.steps, [(RemoveNode, 2), (AddNode, 3)]);
 }
 

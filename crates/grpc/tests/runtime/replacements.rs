@@ -2,6 +2,7 @@
 
 use raft_rocks_grpc::{ErrorKind, Phase};
 
+use crate::admin::connect;
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
 use crate::operator::{
@@ -72,4 +73,31 @@ async fn wiped_member_elects_no_lagging_one_and_returns_under_a_new_id() {
     cluster.start(1).await;
     assert!(has(&wiped, "x").await);
     assert_eq!(raft_id(&wiped), 4);
+}
+
+/// Regression: `voters` counted the wiped store, so the next wipe destroyed the majority. Here the
+/// leader would wait 200 s for the silence of that store.
+#[tokio::test]
+async fn store_at_its_predecessors_address_replaces_it_without_a_wait() {
+    let mut cluster = steady(3).formed().await;
+    write(cluster.node(1), "x").await;
+
+    for (number, members) in [(3, [1, 2, 4]), (2, [1, 4, 5])] {
+        cluster.wipe(number).await;
+        let node = cluster.start(number).await;
+        let status = wait_for(&node, |status| status.voters() == [1, 2, 3]).await;
+        assert_eq!(raft_ids(&status), members);
+    }
+    assert!(has(cluster.node(2), "x").await);
+}
+
+#[tokio::test]
+async fn voters_lack_a_number_that_is_being_replaced() {
+    let mut cluster = steady(3).formed().await;
+    cluster.wipe(3).await;
+    wait_until_running(&cluster.start_elsewhere(3).await).await;
+
+    assert_eq!(cluster.node(1).status().voters(), [1, 2]);
+    let remote = connect(&cluster, 1).await.status().await.unwrap();
+    assert_eq!(remote.voters(), [1, 2]);
 }
