@@ -3,6 +3,7 @@
 
 mod change;
 mod connection;
+mod ready;
 mod supply;
 mod view;
 mod watch;
@@ -24,6 +25,7 @@ pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
         match command {
             OnlineCommand::Status(target) => status(common, target).await,
             OnlineCommand::Members(target) => members(common, target).await,
+            OnlineCommand::Ready(args) => ready::run(common, args).await,
             OnlineCommand::Init(target) => change::init(common, target).await,
             OnlineCommand::ConfirmMove(target) => change::confirm_move(common, target).await,
             OnlineCommand::Add(args) => change::add(common, args).await,

@@ -175,6 +175,23 @@ async fn init_creates_cluster_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ready_waits_for_a_restart_and_names_a_lost_majority() {
+    let mut cluster = Cluster::of(2).await;
+    let address = cluster.peer_address(2);
+    cluster.kill(2).await;
+
+    assert_eq!(ask_at(&address, &["ready"]).await.code, UNREACHABLE);
+    let output = ask(&cluster, 1, &["ready"]).await;
+    assert_eq!(output.code, REFUSED, "{output}");
+    assert!(output.stderr.contains("a read has failed"), "{output}");
+
+    let waiting = ask_at(&address, &["ready", "--wait", "--timeout", "60"]);
+    let (output, _) = tokio::join!(waiting, cluster.start(2));
+    assert!(assert_success(&output).stdout.contains("is ready"));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn confirm_move_lets_node_run_at_new_address() {
     let mut cluster = Cluster::of(2).await;
     cluster.kill(2).await;

@@ -8,4 +8,5 @@ pub(crate) mod attempt;
 pub(crate) mod joining;
 pub(crate) mod maintenance;
 mod probe;
+pub(crate) mod readiness;
 pub(crate) mod request;

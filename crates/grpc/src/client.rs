@@ -109,6 +109,13 @@ impl AdminClient {
         status.map_err(Error::without_effect)
     }
 
+    /// Succeeds if the node is ready. Otherwise the error says why it is not.
+    pub async fn check_ready(&self) -> Result<()> {
+        let request = self.request(Empty {});
+        let result = self.wait(self.stub().check_ready(request)).await;
+        result.map(drop).map_err(Error::without_effect)
+    }
+
     /// Creates a cluster on the node.
     pub async fn init(&self) -> Result<()> {
         let request = self.request(Empty {});

@@ -14,6 +14,7 @@ use tonic::service::Routes;
 
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
+use crate::calls::readiness::check_ready;
 use crate::calls::request::{NewMember, decode};
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -220,6 +221,21 @@ impl<M> Node<M> {
     /// Returns the status, without waiting for the node's thread or its disk.
     pub fn status(&self) -> Status {
         self.shared().status()
+    }
+
+    /// Succeeds if this node is ready. Use it for a readiness probe, and before the stop of the
+    /// next node in a rolling restart. A ready node meets all of these conditions:
+    /// - Its own store has its role as a voter or a [learner](Options::learner), and no change of
+    ///   the voters is under way.
+    /// - A linearizable read succeeds, so it has a leader and all acknowledged commands.
+    /// - Its disk is not full, does not hang, and has no known corruption.
+    ///
+    /// The call makes one attempt, which takes at most an election timeout.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`]: the text says why the node is not ready.
+    pub async fn check_ready(&self) -> Result<()> {
+        check_ready(&self.call()).await
     }
 
     /// Watches the status until it meets `condition`, without a timeout. A slow caller skips the

@@ -12,6 +12,8 @@ pub enum OnlineCommand {
     Status(Target),
     /// Online: prints the members, their roles and how far each lags behind the leader
     Members(Target),
+    /// Online: succeeds if the node has its role, all acknowledged writes and a sound disk
+    Ready(ReadyArgs),
     /// Online: creates a cluster on an empty node, once all nodes of its --join have answered that they have none
     Init(Target),
     /// Online: lets a node run at its new address; its original must never run again
@@ -64,6 +66,16 @@ pub struct Target {
     /// Timeout of the command, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
+}
+
+#[derive(Args)]
+pub struct ReadyArgs {
+    #[command(flatten)]
+    pub target: Target,
+
+    /// Ask again until the node is ready or the timeout has passed
+    #[arg(long)]
+    pub wait: bool,
 }
 
 #[derive(Args)]

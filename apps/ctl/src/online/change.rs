@@ -13,7 +13,7 @@ use crate::exit::Failure;
 use crate::output;
 
 /// Prints `document` with `--json`, and otherwise `line`.
-fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
+pub fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
     if common.json {
         return output::print_json(document);
     }

@@ -184,7 +184,7 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
         disk.resize_to_leave(4 * MIB).unwrap();
     }
     for (server, http) in &servers {
-        until_response(*http, "GET /readyz", "503", "disk full");
+        until_response(*http, "GET /readyz", "503", "disk is full");
         until_response(
             *http,
             "GET /metrics",

@@ -14,12 +14,8 @@ use utoipa::IntoParams;
 use super::error::{ApiError, Failures, Problem};
 use super::extract::QueryParams;
 use super::state::{AppState, ServedNode, Started};
-use crate::service::leader_view::LeaderView;
 use crate::status::NodeStatus;
 use crate::telemetry::metrics::{NodeMetrics, render};
-
-/// Entries that a ready node may lag behind.
-const LAG_MAX: u64 = 1_000;
 
 /// How long a probe waits for the cause of a stop, which is known once the store is closed.
 const CAUSE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -130,15 +126,6 @@ async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<Str
     }
 
     let status = NodeStatus::from(status);
-    if status.own().is_none() {
-        return Some(REMOVED.to_owned());
-    }
-
-    if status.is_disk_full {
-        return Some(
-            "disk full: the node stores no changes; free space or enlarge the disk".to_owned(),
-        );
-    }
     let limit = Duration::from_millis(served.frontend.settings().config.disk_stall_ms);
     if !limit.is_zero() && status.disk_stall >= limit {
         let seconds = status.disk_stall.as_secs_f64();
@@ -147,119 +134,13 @@ async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<Str
         ));
     }
 
-    if !accepts_learner && !status.is_voter() {
+    if let Err(reason) = served.frontend.node().check_ready().await {
+        return Some(reason.to_string());
+    }
+    if !accepts_learner && !served.frontend.status().is_voter() {
         return Some(
             "learner: the node does not count for a majority; see /readyz?learner".to_owned(),
         );
     }
-
-    // While the replaced store is a member, the majority of the former voters cannot spare another
-    // node.
-    let mut others = status
-        .members
-        .iter()
-        .filter(|member| !status.is_own(member));
-    if !accepts_learner && others.any(|other| other.id == status.id && other.is_voter) {
-        return Some("replacing: the node's former store is still a member".to_owned());
-    }
-
-    let leader = served
-        .frontend
-        .leader_view(&status)
-        .await
-        .unwrap_or_default();
-    why_lagging(&status, &leader)
-}
-
-/// Returns why the node's state is too old to serve clients, or `None` if it is recent enough.
-fn why_lagging(raft: &NodeStatus, leader: &LeaderView) -> Option<String> {
-    if raft.leader.is_none() {
-        return Some("no leader known".to_owned());
-    }
-
-    // Entries before the log exist only in a snapshot.
-    let stored = raft.first_index.saturating_sub(1);
-    if raft.applied < stored {
-        return Some(format!("restoring a snapshot, at index {stored}"));
-    }
-    let pending = leader
-        .node(raft.raft_id)
-        .map_or(0, |own| own.pending_snapshot);
-    if pending > raft.applied {
-        return Some(format!("restoring a snapshot, at index {pending}"));
-    }
-
-    let entries = leader.commit.max(raft.commit).saturating_sub(raft.applied);
-    (entries > LAG_MAX).then(|| format!("behind the leader by {entries} entries"))
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, reason = "a failed test may panic")]
-
-    use super::*;
-    use crate::service::leader_view::NodeProgress;
-
-    /// A follower that has applied its whole log.
-    fn follower(applied: u64) -> NodeStatus {
-        let mut status = NodeStatus::default();
-        status.raft_id = 2;
-        status.term = 1;
-        status.leader = Some(Default::default());
-        status.commit = applied;
-        status.applied = applied;
-        status.first_index = 1;
-        status.last_index = applied;
-        status
-    }
-
-    /// Returns the view of a leader on the follower. `pending_snapshot` is an index, or 0.
-    fn leader(commit: u64, pending_snapshot: u64) -> LeaderView {
-        let progress = NodeProgress {
-            raft_id: 2,
-            matched: 0,
-            active: true,
-            pending_snapshot,
-        };
-        LeaderView {
-            commit,
-            last_index: commit,
-            progress: vec![progress],
-        }
-    }
-
-    #[test]
-    fn node_with_small_lag_is_ready() {
-        // The lag is exactly `LAG_MAX`.
-        assert_eq!(why_lagging(&follower(100), &leader(1_100, 0)), None);
-        // The leader has not responded.
-        assert_eq!(why_lagging(&follower(100), &LeaderView::default()), None);
-        // The snapshot is installed, but the leader does not know yet.
-        assert_eq!(why_lagging(&follower(100), &leader(100, 90)), None);
-    }
-
-    #[test]
-    fn node_with_large_lag_reports_it() {
-        let reason = why_lagging(&follower(100), &leader(1_101, 0));
-        assert_eq!(reason.unwrap(), "behind the leader by 1001 entries");
-
-        let mut slow = follower(100);
-        slow.commit = 2_000;
-        let reason = why_lagging(&slow, &LeaderView::default());
-        assert_eq!(reason.unwrap(), "behind the leader by 1900 entries");
-
-        let reason = why_lagging(&follower(100), &leader(500, 400));
-        assert_eq!(reason.unwrap(), "restoring a snapshot, at index 400");
-
-        // The follower has stored a snapshot up to index 300, but has not restored it yet.
-        let mut stored = follower(100);
-        stored.first_index = 301;
-        let reason = why_lagging(&stored, &leader(500, 0));
-        assert_eq!(reason.unwrap(), "restoring a snapshot, at index 300");
-
-        let mut lost = follower(100);
-        lost.leader = None;
-        let reason = why_lagging(&lost, &LeaderView::default());
-        assert_eq!(reason.unwrap(), "no leader known");
-    }
+    None
 }

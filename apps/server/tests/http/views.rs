@@ -64,18 +64,22 @@ async fn node_without_leader_is_not_ready() {
     let mut cluster = Cluster::of(2).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    let ready = reqwest::get(cluster.url(follower, "/readyz")).await;
-    assert_eq!(ready.unwrap().status(), StatusCode::OK);
-
-    cluster.kill(leader).await;
     let url = cluster.url(follower, "/readyz");
-    let answer = until("an unready node", || async {
-        let response = reqwest::get(&url).await.unwrap();
-        (response.status() == StatusCode::SERVICE_UNAVAILABLE).then_some(response)
+    until("a ready node", || async {
+        reqwest::get(&url).await.unwrap().error_for_status().ok()
     })
     .await;
+
+    cluster.kill(leader).await;
+    let node = cluster.nodes[&follower].node();
+    node.wait_for(|status| status.leader.is_none())
+        .await
+        .unwrap();
+
+    let answer = reqwest::get(&url).await.unwrap();
+    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(answer.headers()["retry-after"], "1");
-    assert_eq!(answer.text().await.unwrap(), "no leader known");
+    assert!(answer.text().await.unwrap().contains("knows no leader"));
 
     let live = reqwest::get(cluster.url(follower, "/livez")).await.unwrap();
     assert_eq!(live.text().await.unwrap(), "ok");
@@ -167,7 +171,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
     cluster.kill(1).await;
     until("doubt in the leader", || async {
         let reason = reqwest::get(&url).await.unwrap().text().await.unwrap();
-        (reason == "no leader known").then_some(())
+        reason.contains("knows no leader").then_some(())
     })
     .await;
 

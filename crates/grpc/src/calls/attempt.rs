@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
@@ -17,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ForwardRequest, Header};
-use crate::mailbox::{Reply, Task};
+use crate::mailbox::{Consistency, QueryFunction, Reply, Task};
 use crate::net::budget::Reservation;
 use crate::net::connector::channel;
 use crate::net::tls::Tls;
@@ -94,6 +95,25 @@ impl Call {
                 .mailbox
                 .stopped_error()
                 .with_kind(ErrorKind::OutcomeUnknown)),
+        }
+    }
+
+    /// Lets the node's thread take and run the function in `query`. A query changes nothing, so its
+    /// errors never leave an unknown outcome.
+    pub(crate) async fn query_once(
+        &self,
+        consistency: Consistency,
+        query: &Arc<Mutex<Option<QueryFunction>>>,
+    ) -> Result<()> {
+        // The thread gets only a weak reference, so a caller that gives up frees the function.
+        let task = Task::Query(consistency, Arc::downgrade(query));
+
+        match self.on_thread(task).await {
+            Ok(_) => Ok(()),
+            Err(_) if self.shared.stopping.is_cancelled() => {
+                Err(self.shared.mailbox.stopped_error())
+            }
+            Err(error) => Err(error.without_effect()),
         }
     }
 

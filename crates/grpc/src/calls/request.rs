@@ -94,28 +94,15 @@ impl Call {
         Ok(Action::Propose(command))
     }
 
-    /// Runs `function` on the node's thread, at most once. A query changes nothing, so its errors
-    /// never leave an unknown outcome.
+    /// Runs `function` on the node's thread, at most once.
     pub(crate) async fn query(
         &self,
         consistency: Consistency,
         function: QueryFunction,
     ) -> Result<()> {
-        // The thread gets only a weak reference, so a caller that gives up frees the function.
         let query = Arc::new(Mutex::new(Some(function)));
-        let attempt = || async {
-            match self
-                .on_thread(Task::Query(consistency, Arc::downgrade(&query)))
-                .await
-            {
-                Ok(_) => Ok(()),
-                Err(_) if self.shared.stopping.is_cancelled() => {
-                    Err(self.shared.mailbox.stopped_error())
-                }
-                Err(error) => Err(error.without_effect()),
-            }
-        };
-        self.retry(Effect::Idempotent, attempt).await
+        self.retry(Effect::Idempotent, || self.query_once(consistency, &query))
+            .await
     }
 
     /// Waits for a snapshot of the current state, and returns its index.

@@ -10,6 +10,7 @@ use super::access::{admit, check_operator};
 use super::convert::{Chunks, chunks, status_response};
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
+use crate::calls::readiness::check_ready;
 use crate::calls::request::NewMember;
 use crate::error::{Error, Result};
 use crate::generated::admin::admin_server::Admin;
@@ -38,6 +39,10 @@ impl Admin for AdminService {
     async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         check_operator(&self.shared, &request)?;
         Ok(Response::new(status_response(self.shared.status())))
+    }
+
+    async fn check_ready(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        empty_response(check_ready(&self.authorize(&request)?).await)
     }
 
     async fn init(&self, request: Request<Empty>) -> RpcResult<Empty> {

@@ -23,6 +23,7 @@ mod overload;
 mod own_server;
 mod peers;
 mod queries;
+mod readiness;
 mod recovery;
 mod removals;
 mod replacements;

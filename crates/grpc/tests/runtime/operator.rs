@@ -78,6 +78,10 @@ pub async fn wait_until_running<M>(node: &Node<M>) -> Status {
     wait_for(node, |status| status.phase == Phase::Running).await
 }
 
+pub async fn wait_until_ready<M>(node: &Node<M>) {
+    until("a ready node", async || node.check_ready().await.ok()).await;
+}
+
 /// Applies a command at least once, so that an unplanned election does not fail the test.
 pub async fn write<M: Machine>(node: &Node<M>, command: &str) {
     until("an applied command", async || {

@@ -1,0 +1,124 @@
+//! The check whether a node is ready for clients, and for the stop of the next node.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::attempt::Call;
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::DesiredRole;
+use crate::mailbox::{Consistency, QueryFunction};
+use crate::members::plan::is_joint;
+use crate::shared::{Shared, View};
+use crate::status::Phase;
+
+/// Fails with the reason if the node is not ready. Makes one attempt, which takes at most an
+/// election timeout, because a probe needs the reason soon.
+pub(crate) async fn check_ready(call: &Call) -> Result<()> {
+    let shared = &call.shared;
+    check_state(shared)?;
+
+    let read_deadline = Instant::now() + shared.options.election_timeout();
+    let call = Call {
+        deadline: call.deadline.min(read_deadline),
+        ..call.clone()
+    };
+
+    let no_work: QueryFunction = Box::new(|_, _| {});
+    let query = Arc::new(Mutex::new(Some(no_work)));
+    match call.query_once(Consistency::Linearizable, &query).await {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::Stopped => return Err(error),
+        Err(error) => return Err(not_ready(shared, &format!("a read has failed: {error}"))),
+    }
+
+    // The first check may have seen an outdated configuration. This one follows the read.
+    check_state(shared)
+}
+
+/// Checks everything that needs no message.
+fn check_state(shared: &Shared) -> Result<()> {
+    let view = shared.view.borrow().clone();
+    if view.phase != Phase::Running {
+        return Err(shared.not_running());
+    }
+
+    let own_id = shared.identity()?.contact.id;
+    let disk_wait = shared.status().disk_wait;
+    let reason = if view.is_corrupt {
+        "its store is corrupt; the log has the details".to_owned()
+    } else if view.raft.as_ref().is_some_and(|raft| raft.is_disk_full) {
+        "its disk is full; free space or enlarge the disk".to_owned()
+    } else if disk_wait > shared.options.election_timeout() {
+        format!("its disk or its state machine has not responded for {disk_wait:.1?}")
+    } else if let Some(reason) = unsettled_role(&view, own_id) {
+        reason.to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(not_ready(shared, &reason))
+}
+
+/// Returns the reason why the store with the Raft id `id` does not have its final role yet.
+fn unsettled_role(view: &View, id: u64) -> Option<&'static str> {
+    let Some(row) = view.table.members().find(|row| row.id == id) else {
+        return Some("it is no member anymore");
+    };
+
+    let mut stores = view.table.with_number(row.number);
+    if stores.any(|other| other.id < id) {
+        return Some("it has not replaced its former store yet");
+    }
+    if is_joint(&view.configuration) {
+        return Some("a change of the members is incomplete");
+    }
+    if row.desired_role() == DesiredRole::Voter && !view.configuration.voters.contains(&id) {
+        return Some("it is catching up, and does not vote yet");
+    }
+    None
+}
+
+fn not_ready(shared: &Shared, reason: &str) -> Error {
+    let address = &shared.options.address;
+    Error::unavailable(format!("the node at {address} is not ready: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rocks::raft::eraftpb::ConfState;
+
+    use super::*;
+    use crate::generated::peer::{Join, MemberTable};
+
+    /// The id 3 replaces the id 2, and passes through each step of that.
+    #[test]
+    fn role_of_a_replacement_settles_with_the_end_of_the_joint_configuration() {
+        let mut table = MemberTable::default();
+        for number in [1, 2, 2] {
+            table.push(number, "", Join::default(), DesiredRole::Voter);
+        }
+        let reason = |table: &MemberTable, configuration: &ConfState, id| {
+            let view = View {
+                table: Arc::new(table.clone()),
+                configuration: Arc::new(configuration.clone()),
+                ..View::default()
+            };
+            unsettled_role(&view, id).unwrap_or("settled")
+        };
+
+        let learning = ConfState::from(([1, 2], [3]));
+        assert!(reason(&table, &learning, 3).contains("former store"));
+        assert_eq!(reason(&table, &learning, 2), "settled");
+
+        // A snapshot can bring a table that is newer than its configuration.
+        table.remove(2);
+        assert!(reason(&table, &learning, 3).contains("does not vote"));
+        assert!(reason(&table, &learning, 2).contains("no member"));
+
+        let mut swapped = ConfState::from(([1, 3], []));
+        assert_eq!(reason(&table, &swapped, 3), "settled");
+        swapped.voters_outgoing = vec![1, 2];
+        assert!(reason(&table, &swapped, 3).contains("incomplete"));
+    }
+}
