@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // These fields can be large, so they are shared instead of copied.
     tonic_prost_build::configure()
         .bytes("envelope")
+        .bytes("part")
         .bytes("propose")
         .bytes("command")
         .bytes("output")

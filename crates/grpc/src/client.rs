@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_rocks::node::NodeConfig;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls;
@@ -13,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::calls::attempt::REMOTE_CALL_BYTES;
 use crate::calls::request::{NewMember, check_command_len};
-use crate::error::{Error, ErrorKind, Result, causes};
+use crate::error::{Error, ErrorKind, Result, causes, is_from_node};
 use crate::generated::admin::admin_client::AdminClient as Stub;
 use crate::generated::admin::{AddRequest, Empty, MemberNumber, ProposeRequest, StatusResponse};
 #[cfg(feature = "internal")]
@@ -32,7 +33,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection to one node, for operators and scripts.
 ///
 /// Each method has the effect and the errors of its namesake in [`Node`](crate::Node). If the
-/// connection breaks during a change, the error is [`ErrorKind::OutcomeUnknown`].
+/// connection breaks during a change, the error is [`ErrorKind::OutcomeUnknown`]. After a call that
+/// the node has not answered, the next one connects again.
 ///
 /// ```no_run
 /// # async fn run() -> raft_rocks_grpc::Result<()> {
@@ -45,7 +47,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     address: String,
-    channel: Channel,
+    tls: Option<Tls>,
+    channel: Arc<Mutex<Channel>>,
     timeout: Duration,
     /// Lets a burst of commands wait here, because the node would refuse them.
     commands: Arc<Budget>,
@@ -61,7 +64,8 @@ impl AdminClient {
     pub async fn connect(address: &str, tls: Option<&Tls>) -> Result<Self> {
         let client = AdminClient {
             address: address.to_owned(),
-            channel: channel(address, tls, None)?,
+            tls: tls.cloned(),
+            channel: Arc::new(Mutex::new(channel(address, tls, None)?)),
             timeout: DEFAULT_TIMEOUT,
             commands: Arc::new(Budget::new(BUDGET_BYTES)),
         };
@@ -213,7 +217,7 @@ impl AdminClient {
     }
 
     fn stub(&self) -> Stub<Channel> {
-        Stub::new(self.channel.clone())
+        Stub::new(self.channel.lock().clone())
     }
 
     /// Wraps a message in a request that passes this client's timeout to the node.
@@ -227,13 +231,27 @@ impl AdminClient {
     /// Waits for the response to `call`, a little longer than the timeout, so that the node can
     /// report its own timeout first. Without a response, the outcome is unknown.
     async fn wait<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
-        match timeout(self.timeout + REPORT_TIMEOUT, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(Error::from_status(&self.address, &status)),
-            Err(_) => Err(Error::unknown(format!(
+        let error = match timeout(self.timeout + REPORT_TIMEOUT, call).await {
+            Ok(Ok(response)) => return Ok(response.into_inner()),
+            Ok(Err(status)) if is_from_node(&status) => {
+                return Err(Error::from_status(&self.address, &status));
+            }
+            Ok(Err(status)) => Error::from_status(&self.address, &status),
+            Err(_) => Error::unknown(format!(
                 "no response from {} within {:?}",
                 self.address, self.timeout
-            ))),
+            )),
+        };
+
+        self.reconnect().await;
+        Err(error)
+    }
+
+    /// Gives the later calls of all clones a new connection.
+    async fn reconnect(&self) {
+        // The same arguments have succeeded in `connect`.
+        if let Ok(channel) = channel(&self.address, self.tls.as_ref(), None) {
+            *self.channel.lock() = channel;
         }
     }
 }

@@ -222,6 +222,11 @@ impl Error {
     }
 }
 
+/// Returns whether a node has sent this status, rather than a connection or another server.
+pub(crate) fn is_from_node(status: &Status) -> bool {
+    status.metadata().contains_key(KIND_KEY)
+}
+
 /// Returns the errors of the connection behind a status, from the outermost to the innermost.
 pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())

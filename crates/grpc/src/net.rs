@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod budget;
 pub(crate) mod connector;
+pub(crate) mod frames;
 pub(crate) mod incoming;
 pub(crate) mod link;
 pub(crate) mod rate_limited_log;

@@ -17,6 +17,11 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer timeouts are shortened to a year, because their deadlines could overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// The election timeouts for which a connection may leave its frames or calls unanswered.
+const SILENT_ELECTIONS: u32 = 3;
+/// Keeps very short ticks from ending each connection before its handshakes are complete.
+const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 type Preprocessor = dyn Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync;
 
 /// The options of a [`Node`](crate::Node). Pass the same ones at every start, which checks them.
@@ -173,6 +178,11 @@ impl Options {
     pub(crate) fn election_timeout(&self) -> Duration {
         let ticks = u32::try_from(self.node.raft.election_tick).unwrap_or(u32::MAX);
         self.tick.saturating_mul(ticks).min(TIMEOUT_MAX)
+    }
+
+    /// Returns the time without a response after which the node replaces a connection.
+    pub(crate) fn silence_timeout(&self) -> Duration {
+        (SILENT_ELECTIONS * self.election_timeout()).max(SILENCE_TIMEOUT_MIN)
     }
 
     /// Refuses invalid options, and takes the number from the certificate.

@@ -84,7 +84,8 @@ pub(crate) struct LeaderChannel {
     pub leader: Contact,
     /// How often the certificates had been renewed when the channel was created.
     pub renewals: u64,
-    pub channel: Channel,
+    /// The `Arc` tells this channel from its successors.
+    pub channel: Arc<Channel>,
 }
 
 /// Invariant: the thread holds none of these locks while it calls the store or the machine.
@@ -247,6 +248,13 @@ impl Shared {
 
     pub(crate) fn close_leader_channel(&self) {
         *self.leader_channel.lock() = None;
+    }
+
+    /// Lets the next forwarded request connect again, unless `channel` is replaced already.
+    pub(crate) fn discard_leader_channel(&self, channel: &Arc<Channel>) {
+        self.leader_channel
+            .lock()
+            .take_if(|cached| Arc::ptr_eq(&cached.channel, channel));
     }
 
     pub(crate) fn leader_contact(&self) -> Option<Contact> {

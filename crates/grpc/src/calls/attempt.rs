@@ -6,12 +6,13 @@
 //! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
 //! 3. An attempt keeps its share of the memory budget until it ends, even if its caller gives up.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -29,11 +30,42 @@ use crate::shared::{LeaderChannel, Shared, no_leader};
 /// the leader's limit of calls, so that the others wait where a timeout still means "no effect".
 pub(crate) const REMOTE_CALL_BYTES: usize = 16 << 10;
 
+/// The metadata by which the refusal of a forwarded request says that it has reached the node that
+/// its header names. Without it, the connection has failed, or leads to another node or server.
+pub(crate) const RIGHT_RECEIVER_KEY: &str = "raft-rocks-right-receiver";
+
 /// A node, and the deadline of a request to it.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub shared: Arc<Shared>,
     pub deadline: Instant,
+}
+
+/// The cached channel during a call. A drop discards it, so it stays only if the call is answered.
+struct ChannelOnTrial<'a> {
+    shared: &'a Shared,
+    channel: Option<Arc<Channel>>,
+}
+
+impl ChannelOnTrial<'_> {
+    /// Keeps the channel if `response` comes from the node for which the call was meant.
+    fn end(mut self, response: &Result<Vec<u8>, tonic::Status>) {
+        let is_from_receiver = match response {
+            Ok(_) => true,
+            Err(status) => status.metadata().contains_key(RIGHT_RECEIVER_KEY),
+        };
+        if is_from_receiver {
+            self.channel = None;
+        }
+    }
+}
+
+impl Drop for ChannelOnTrial<'_> {
+    fn drop(&mut self) {
+        if let Some(channel) = &self.channel {
+            self.shared.discard_leader_channel(channel);
+        }
+    }
 }
 
 impl Call {
@@ -158,13 +190,17 @@ impl Call {
     }
 
     /// Sends an action to another node, and collects its output.
+    ///
+    /// Later calls get a new connection if this one stays unanswered for long, or does not reach
+    /// the node. The calls in progress keep the old connection, which may only be slow.
     pub(crate) async fn forward(
         &self,
         leader: &Contact,
         header: Header,
         action: Action,
     ) -> Result<Vec<u8>> {
-        let mut client = PeerClient::new(self.channel_to(leader)?);
+        let channel = self.channel_to(leader)?;
+        let mut client = PeerClient::new(Channel::clone(&channel));
         let request = ForwardRequest {
             header: Some(header),
             action: Some(action),
@@ -178,16 +214,28 @@ impl Call {
             Ok(output)
         };
 
-        let status: tonic::Status = match self.wait_for_effect("the leader", response).await? {
+        let mut response = pin!(response);
+
+        let trial = ChannelOnTrial {
+            shared: &self.shared,
+            channel: Some(channel),
+        };
+        let first_wait = timeout(self.shared.options.silence_timeout(), &mut response);
+        let result = match self.wait_for_effect("the leader", first_wait).await? {
+            Ok(result) => {
+                trial.end(&result);
+                result
+            }
+            Err(_) => {
+                drop(trial);
+                self.wait_for_effect("the leader", response).await?
+            }
+        };
+
+        let status = match result {
             Ok(output) => return Ok(output),
             Err(status) => status,
         };
-
-        // Only the status of a failed connection has a source. The next attempt connects again.
-        if std::error::Error::source(&status).is_some() {
-            self.shared.close_leader_channel();
-        }
-
         let error = Error::from_status(&leader.address, &status);
 
         // To the caller, `Stopped` would mean that its own node has stopped.
@@ -218,7 +266,7 @@ impl Call {
     }
 
     /// Returns the cached channel, or a new one if the leader or the certificates have changed.
-    fn channel_to(&self, leader: &Contact) -> Result<Channel> {
+    fn channel_to(&self, leader: &Contact) -> Result<Arc<Channel>> {
         let options = &self.shared.options;
         let renewals = options.tls.as_ref().map_or(0, Tls::renewals);
 
@@ -227,15 +275,16 @@ impl Call {
             && cached.leader == *leader
             && cached.renewals == renewals
         {
-            return Ok(cached.channel.clone());
+            return Ok(Arc::clone(&cached.channel));
         }
 
         options.check_address(&leader.address)?;
         let channel = channel(&leader.address, options.tls.as_ref(), Some(leader.number))?;
+        let channel = Arc::new(channel);
         *cached = Some(LeaderChannel {
             leader: leader.clone(),
             renewals,
-            channel: channel.clone(),
+            channel: Arc::clone(&channel),
         });
         Ok(channel)
     }

@@ -2,12 +2,16 @@
 //!
 //! The kernel detects a vanished machine with TCP keepalive. Frequent HTTP/2 pings would detect it
 //! too, but servers and proxies built on gRPC's C core end a connection after a few pings without
-//! data (`too_many_pings`). They tolerate one ping in 5 minutes. Such rare pings find the failures
-//! that a kernel cannot see: a process that hangs, or a dead machine behind a proxy.
+//! data (`too_many_pings`). They tolerate one ping in 5 minutes.
+//!
+//! A kernel cannot see a process that hangs, or a proxy that swallows data. The users of a channel
+//! therefore replace it when it leaves their calls or frames unanswered. The rare pings only close
+//! the connection of a call that has no deadline.
 
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::{Channel, Endpoint};
 
 use super::address::Address;
@@ -28,6 +32,35 @@ const PROBES: u32 = 3;
 /// Returns a channel that connects at its first use. With TLS, the receiver needs the certificate
 /// of the node `number`, or without a number that of any node.
 pub(crate) fn channel(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<Channel> {
+    Ok(endpoint(address, tls, number)?.connect_with_connector_lazy(connector()))
+}
+
+/// Returns a [`channel`], and a guard whose drop closes its connection and ends its calls.
+///
+/// Dropping a channel is not enough for a stream that waits for the receiver's window. hyper would
+/// keep that stream and its connection until the receiver reads again.
+pub(crate) fn closable_channel(
+    address: &str,
+    tls: Option<&Tls>,
+    number: Option<u64>,
+) -> Result<(Channel, DropGuard)> {
+    let closed = CancellationToken::new();
+    let endpoint = endpoint(address, tls, number)?.executor(SpawnUntil(closed.clone()));
+
+    let channel = endpoint.connect_with_connector_lazy(connector());
+    Ok((channel, closed.drop_guard()))
+}
+
+/// Runs the tasks of a connection until the token is cancelled.
+struct SpawnUntil(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for SpawnUntil {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
+}
+
+fn endpoint(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<Endpoint> {
     Address::parse(address)?;
     let invalid = |error| Error::invalid(format!("cannot connect to {address}: {error}"));
 
@@ -37,8 +70,7 @@ pub(crate) fn channel(address: &str, tls: Option<&Tls>, number: Option<u64>) -> 
         let config = tls.client_config_for(number).timeout(CONNECT_TIMEOUT);
         endpoint = endpoint.tls_config(config).map_err(invalid)?;
     }
-
-    Ok(with_pings(endpoint).connect_with_connector_lazy(connector()))
+    Ok(with_pings(endpoint))
 }
 
 fn connector() -> HttpConnector {

@@ -3,25 +3,34 @@
 //! A link drops the messages that it cannot send, and the `DurableNode` repeats them. One stream
 //! carries all kinds, because the node limits its bytes in flight, and counts entries and chunks
 //! as heartbeats.
+//!
+//! A stream fails if its receiver refuses it, for instance because another node has that address by
+//! now, or returns no [receipt](super::frames) for too long. The next stream has a new connection.
 
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::RaftMessage;
 use raft_rocks::node::Envelope;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::UnboundedReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::{IntervalStream, UnboundedReceiverStream};
+use tokio_stream::{StreamExt, once};
 
 use super::budget::{Budget, Reservation};
-use super::connector::channel;
+use super::connector::closable_channel;
+use super::frames::split;
 use super::rate_limited_log::RateLimitedLog;
 use super::tls::Tls;
 use crate::error::{Error, Result};
+use crate::generated::peer::frame::Kind;
 use crate::generated::peer::peer_client::PeerClient;
-use crate::generated::peer::{Contact, Frame, Header};
+use crate::generated::peer::{Contact, Empty, Frame, Header};
 
+/// The pings that a sender makes within the time for which it waits for a receipt.
+const PINGS_PER_TIMEOUT: u32 = 4;
 /// The least time between two warnings about one receiver.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -31,7 +40,12 @@ pub(crate) struct LinkOptions {
     pub queue_bytes: u32,
     /// The time for which a link drops all messages after a failure.
     pub pause: Duration,
+    /// The time without a receipt after which a stream fails.
+    pub silence_timeout: Duration,
 }
+
+/// A frame in a queue. The last one of an envelope has the reservation for all.
+type Queued = (Frame, Option<Reservation>);
 
 /// The queue and the stream of messages to one receiver.
 ///
@@ -51,9 +65,10 @@ struct Route {
 }
 
 struct Stream {
-    queue: mpsc::UnboundedSender<(Frame, Reservation)>,
-    /// Ends after the stream's failure and the pause.
-    task: AbortOnDropHandle<()>,
+    queue: mpsc::UnboundedSender<Queued>,
+    /// Ends after the stream's failure and the pause. After a drop of the queue, it still sends the
+    /// queued frames, because the last messages of a leader that leaves start the next election.
+    task: JoinHandle<()>,
 }
 
 impl Link {
@@ -86,11 +101,14 @@ impl Link {
             && let Some(reservation) = self.budget.try_reserve(envelope.message().size() as usize)
             && let Ok(bytes) = envelope.to_bytes()
         {
-            let frame = Frame {
-                header: None,
-                envelope: bytes.into(),
-            };
-            let _ = stream.queue.send((frame, reservation));
+            let mut frames = split(bytes.into());
+            let last = frames.pop();
+            for frame in frames {
+                let _ = stream.queue.send((frame, None));
+            }
+            if let Some(last) = last {
+                let _ = stream.queue.send((last, Some(reservation)));
+            }
         }
     }
 
@@ -117,34 +135,53 @@ impl Stream {
             tokio::time::sleep(route.options.pause).await;
         });
 
-        Stream {
-            queue,
-            task: AbortOnDropHandle::new(task),
-        }
+        Stream { queue, task }
     }
 }
 
 impl Route {
     /// Sends the header and then the queue, on a new connection with the current certificates.
-    async fn send_all(&self, queued: mpsc::UnboundedReceiver<(Frame, Reservation)>) -> Result<()> {
-        let first = Frame {
-            header: Some(self.header.clone()),
-            ..Frame::default()
-        };
-        let rest = UnboundedReceiverStream::new(queued).map(|(frame, _)| frame);
+    async fn send_all(&self, queued: mpsc::UnboundedReceiver<Queued>) -> Result<()> {
+        let tls = self.options.tls.as_ref();
+        let (channel, _close_on_return) =
+            closable_channel(&self.receiver.address, tls, Some(self.receiver.number))?;
 
+        let mut client = PeerClient::new(channel);
+        let response = self.wait(client.send(self.frames(queued))).await?;
+
+        let mut receipts = response.into_inner();
+        while self.wait(receipts.message()).await?.is_some() {}
+        Ok(())
+    }
+
+    /// Returns the header, and then the queued frames with pings between them. The result ends
+    /// with the queue.
+    fn frames(
+        &self,
+        queued: mpsc::UnboundedReceiver<Queued>,
+    ) -> impl tokio_stream::Stream<Item = Frame> + use<> {
+        let mut ticks = interval(self.options.silence_timeout / PINGS_PER_TIMEOUT);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let pings = IntervalStream::new(ticks).map(|_| Some(Kind::Ping(Empty {}).into()));
+
+        // `None` marks the end of the queue, after which the pings would go on.
+        let messages = UnboundedReceiverStream::new(queued).map(|(frame, _)| Some(frame));
+        let frames = messages.chain(once(None)).merge(pings);
+
+        let header = Kind::Header(self.header.clone());
+        once(header.into()).chain(frames.map_while(identity))
+    }
+
+    /// Waits for the receiver's next response, and fails if the receiver stays silent.
+    async fn wait<T>(&self, response: impl Future<Output = Result<T, tonic::Status>>) -> Result<T> {
         let address = &self.receiver.address;
-        let channel = channel(
-            address,
-            self.options.tls.as_ref(),
-            Some(self.receiver.number),
-        )?;
-        match PeerClient::new(channel)
-            .send(tokio_stream::once(first).chain(rest))
-            .await
-        {
-            Ok(_) => Ok(()),
-            Err(status) => Err(Error::from_status(address, &status)),
+        let silence_timeout = self.options.silence_timeout;
+
+        match timeout(silence_timeout, response).await {
+            Ok(result) => result.map_err(|status| Error::from_status(address, &status)),
+            Err(_) => Err(Error::unavailable(format!(
+                "{address} has not responded for {silence_timeout:?}"
+            ))),
         }
     }
 }
@@ -152,7 +189,7 @@ impl Route {
 #[cfg(test)]
 mod tests {
     use raft_rocks::raft::eraftpb::{Message, MessageType};
-    use raft_rocks_testkit::until;
+    use raft_rocks_testkit::{DEADLINE, until};
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
@@ -179,6 +216,7 @@ mod tests {
             tls,
             queue_bytes: 1 << 20,
             pause: Duration::ZERO,
+            silence_timeout: 2 * DEADLINE,
         };
         let mut link = Link::new(&Arc::new(options), Header::default(), receiver);
 

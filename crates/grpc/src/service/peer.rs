@@ -4,21 +4,26 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use raft_rocks::node::Envelope;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::{admit, certified_number, check_header};
 use super::convert::{Chunks, chunks};
-use crate::calls::attempt::Call;
+use crate::calls::attempt::{Call, RIGHT_RECEIVER_KEY};
 use crate::calls::joining::accept_invitation;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
     Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, ProbeRequest,
     ProbeResponse,
 };
 use crate::mailbox::Task;
+use crate::net::frames::FrameReader;
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
 use crate::shared::{ANY_RECEIVER, Shared};
@@ -26,31 +31,43 @@ use crate::shared::{ANY_RECEIVER, Shared};
 /// Invariants:
 /// 1. Only a message from the sender in the stream's header reaches the node.
 /// 2. A refused call changes no address.
+#[derive(Clone)]
 pub(super) struct PeerService {
     shared: Arc<Shared>,
-    refusals: RateLimitedLog,
+    refusals: Arc<RateLimitedLog>,
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
     type ForwardStream = Chunks<Chunk>;
+    type SendStream = ReceiverStream<Result<Empty, Status>>;
 
-    async fn send(&self, request: Request<Streaming<Frame>>) -> Result<Response<Empty>, Status> {
-        // Senders keep their streams open, so the node ends them, or no server could shut down.
-        let receiving = self
-            .shared
-            .stopping
-            .run_until_cancelled(self.receive(request));
-        match receiving.await {
-            None => Err(self.shared.mailbox.stopped_error().into()),
-            Some(Ok(())) => Ok(Response::new(Empty {})),
-            Some(Err(error)) => {
-                if !error.is_retryable() {
-                    self.refusals.warn(|| format!("refused a stream: {error}"));
+    async fn send(
+        &self,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<Response<Self::SendStream>, Status> {
+        // One waiting receipt is enough to show that frames arrive.
+        let (receipts, response) = mpsc::channel(1);
+        let service = self.clone();
+
+        tokio::spawn(async move {
+            // Senders keep their streams open, so the node ends them, or no server could shut down.
+            let result = tokio::select! {
+                result = service.receive(request, &receipts) => result,
+                () = service.shared.stopping.cancelled() => Err(service.shared.mailbox.stopped_error()),
+                () = receipts.closed() => return,
+            };
+
+            if let Err(error) = result {
+                if !error.is_retryable() && error.kind() != ErrorKind::Stopped {
+                    service
+                        .refusals
+                        .warn(|| format!("refused a stream: {error}"));
                 }
-                Err(error.into())
+                let _ = receipts.send(Err(error.into())).await;
             }
-        }
+        });
+        Ok(Response::new(ReceiverStream::new(response)))
     }
 
     /// Responds with this node's cluster and leader, or with an empty response if it has no
@@ -90,24 +107,19 @@ impl Peer for PeerService {
         &self,
         request: Request<ForwardRequest>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let shared = &self.shared;
-        let certified = certified_number(shared, &request)?;
-        let request = request.into_inner();
-        let _reservation = admit(shared, request.encoded_len())?;
+        let certified = certified_number(&self.shared, &request)?;
+        let mut request = request.into_inner();
+        let sender = check_header(&self.shared, request.header.take(), certified)?;
 
-        let sender = check_header(shared, request.header, certified)?;
-        let action = request
-            .action
-            .ok_or_else(|| Error::invalid("the leader does not know this request; upgrade it"))?;
-        self.check_may_request(&sender, &action)?;
-
-        // The sender cancels the call at its own deadline.
-        let task = Task::Lead {
-            action,
-            sender: Arc::new(sender),
-        };
-        let output = Call::new(shared, TIMEOUT_MAX).on_thread(task).await?;
-        Ok(Response::new(chunks(output, |output| Chunk { output })))
+        match self.run_for(sender, request).await {
+            Ok(output) => Ok(Response::new(chunks(output, |output| Chunk { output }))),
+            Err(error) => {
+                let mut status = Status::from(error);
+                let value = MetadataValue::from_static("true");
+                status.metadata_mut().insert(RIGHT_RECEIVER_KEY, value);
+                Err(status)
+            }
+        }
     }
 
     async fn invite(&self, request: Request<Invitation>) -> Result<Response<Contact>, Status> {
@@ -127,19 +139,42 @@ impl PeerService {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
         PeerService {
             shared: Arc::clone(shared),
-            refusals: RateLimitedLog::default(),
+            refusals: Arc::default(),
         }
     }
 
-    /// Passes the messages of a stream to the node. Stops reading while the mailbox is full.
-    async fn receive(&self, request: Request<Streaming<Frame>>) -> Result<()> {
+    /// Runs the action of a forwarded request, whose header is checked, and returns its output.
+    async fn run_for(&self, sender: Contact, request: ForwardRequest) -> Result<Vec<u8>> {
+        let _reservation = admit(&self.shared, request.encoded_len())?;
+        let action = request
+            .action
+            .ok_or_else(|| Error::invalid("the leader does not know this request; upgrade it"))?;
+        self.check_may_request(&sender, &action)?;
+
+        // The sender cancels the call at its own deadline.
+        let task = Task::Lead {
+            action,
+            sender: Arc::new(sender),
+        };
+        Call::new(&self.shared, TIMEOUT_MAX).on_thread(task).await
+    }
+
+    /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
+    /// the mailbox is full.
+    async fn receive(
+        &self,
+        request: Request<Streaming<Frame>>,
+        receipts: &mpsc::Sender<Result<Empty, Status>>,
+    ) -> Result<()> {
         let shared = &self.shared;
         let certified = certified_number(shared, &request)?;
         let mut frames = request.into_inner();
 
-        let header = next_frame(&mut frames)
-            .await?
-            .and_then(|frame| frame.header);
+        let first_frame = next_frame(&mut frames).await?.unwrap_or_default();
+        let header = match first_frame.kind {
+            Some(FrameKind::Header(header)) => Some(header),
+            _ => None,
+        };
 
         // `check_header` refuses another cluster with a retryable error, which `send` does not log.
         if let Some(header) = &header
@@ -150,26 +185,40 @@ impl PeerService {
         }
 
         let sender = check_header(shared, header, certified)?;
-        let own_id = shared.identity()?.contact.id;
 
+        let mut reader = FrameReader::default();
         while let Some(frame) = next_frame(&mut frames).await? {
-            let reservation = shared.budgets.messages.reserve(frame.envelope.len()).await;
-            let envelope = Envelope::from_bytes(&frame.envelope)?;
-
-            let from = envelope.message().from;
-            if from != sender.id || envelope.to() != own_id {
-                return Err(Error::denied(format!(
-                    "a message from {from} to {} is on the stream from {} to {own_id}",
-                    envelope.to(),
-                    sender.id
-                )));
+            match reader.push(frame)? {
+                Some(envelope) => self.deliver(&envelope, &sender).await?,
+                None => shared.address_book.lock().check(&sender)?,
             }
-
-            // Check the sender for each message, because it can be removed or move while its stream
-            // is open.
-            shared.address_book.lock().accept(&sender)?;
-            shared.mailbox.push_message(envelope, reservation);
+            if reader.take_receipt() {
+                let _ = receipts.try_send(Ok(Empty {}));
+            }
         }
+        Ok(())
+    }
+
+    /// Passes an encoded envelope to the node, unless it names another sender or receiver.
+    async fn deliver(&self, envelope: &[u8], sender: &Contact) -> Result<()> {
+        let shared = &self.shared;
+        let own_id = shared.identity()?.contact.id;
+        let reservation = shared.budgets.messages.reserve(envelope.len()).await;
+        let envelope = Envelope::from_bytes(envelope)?;
+
+        let from = envelope.message().from;
+        if from != sender.id || envelope.to() != own_id {
+            return Err(Error::denied(format!(
+                "a message from {from} to {} is on the stream from {} to {own_id}",
+                envelope.to(),
+                sender.id
+            )));
+        }
+
+        // Check the sender for each message, because it can be removed or move while its stream is
+        // open.
+        shared.address_book.lock().accept(sender)?;
+        shared.mailbox.push_message(envelope, reservation);
         Ok(())
     }
 

@@ -31,6 +31,7 @@ impl Peers {
             tls: shared.options.tls.clone(),
             queue_bytes: queue_bytes.try_into().unwrap_or(u32::MAX),
             pause: shared.options.tick,
+            silence_timeout: shared.options.silence_timeout(),
         };
 
         Peers {

@@ -10,11 +10,11 @@ use raft_rocks_grpc::internal::peer::forward_request::Action;
 use raft_rocks_grpc::internal::peer::peer_client::PeerClient;
 use raft_rocks_grpc::internal::peer::{
     Contact, Edit, ForwardRequest, Frame, Header, Invitation, Join, ProbeRequest, ProbeResponse,
-    edit,
+    edit, frame,
 };
 use raft_rocks_grpc::{AdminClient, ErrorKind, Party};
 use raft_rocks_testkit::until;
-use tokio_stream::StreamExt;
+use tokio_stream::{Stream, StreamExt};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -56,8 +56,7 @@ impl Caller {
 
     fn first_frame(&self) -> Frame {
         Frame {
-            header: self.header(),
-            ..Frame::default()
+            kind: self.header().map(frame::Kind::Header),
         }
     }
 
@@ -80,9 +79,16 @@ impl Caller {
     }
 
     async fn send(&self, frames: Vec<Frame>) -> Result<(), Status> {
-        in_time(self.client.clone().send(tokio_stream::iter(frames)))
-            .await
-            .map(drop)
+        in_time(self.send_stream(tokio_stream::iter(frames))).await
+    }
+
+    async fn send_stream(
+        &self,
+        frames: impl Stream<Item = Frame> + Send + 'static,
+    ) -> Result<(), Status> {
+        let mut receipts = self.client.clone().send(frames).await?.into_inner();
+        while receipts.message().await?.is_some() {}
+        Ok(())
     }
 
     async fn send_message(&self) -> Result<(), Status> {
@@ -121,10 +127,7 @@ impl Caller {
 }
 
 fn frame(envelope: Vec<u8>) -> Frame {
-    Frame {
-        header: None,
-        envelope: envelope.into(),
-    }
+    frame::Kind::Envelope(envelope.into()).into()
 }
 
 #[track_caller]
@@ -239,6 +242,7 @@ async fn oversized_and_malformed_input_is_refused() {
         (frame(Vec::new()), invalid, "too short"),
         (frame(vec![0xff; 100]), invalid, "checksum"),
         (frame(vec![0; 5 << 20]), invalid, "too large"),
+        (caller.first_frame(), invalid, "unexpected kind"),
         (
             caller.message(3, 1, 0),
             Code::PermissionDenied,
@@ -260,6 +264,10 @@ async fn oversized_and_malformed_input_is_refused() {
         assert_status(caller.send(frames).await, invalid, "no sender");
     }
 
+    let part = Frame::from(frame::Kind::Part(vec![0; 3 << 20].into()));
+    let endless = vec![caller.first_frame(), part.clone(), part];
+    assert_status(caller.send(endless).await, invalid, "too large");
+
     let command = |len| Some(Action::Propose(vec![0; len].into()));
     for (action, code, reason) in [
         (None, invalid, "upgrade"),
@@ -280,7 +288,7 @@ async fn oversized_and_malformed_input_is_refused() {
 async fn hanging_node_stops_reading_a_flood_of_messages() {
     let cluster = steady(1).with_tls().formed().await;
     let node = cluster.node(1);
-    let mut caller = Caller::new(&cluster, Party::Node(2), 2, 2);
+    let caller = Caller::new(&cluster, Party::Node(2), 2, 2);
     let gate = hang(node).await;
 
     let sent = Arc::new(AtomicUsize::new(0));
@@ -290,7 +298,7 @@ async fn hanging_node_stops_reading_a_flood_of_messages() {
         frame
     });
     let frames = tokio_stream::once(caller.first_frame()).chain(flood);
-    let sending = tokio::spawn(async move { caller.client.send(frames).await });
+    let sending = tokio::spawn(async move { caller.send_stream(frames).await });
 
     // A node without a limit would read the second half as fast as the first.
     until("a full queue", async || {

@@ -1,0 +1,139 @@
+//! Connections that stay open, but lead to another node or nowhere.
+
+use std::collections::BTreeMap;
+
+use raft_rocks_grpc::{AdminClient, ErrorKind};
+use raft_rocks_testkit::until;
+
+use crate::cluster::{Cluster, new_address, wait_for};
+use crate::machine::count;
+use crate::operator::{SHORT_TIMEOUT, quick_elections, write};
+use crate::proxy::{Proxy, Relay};
+use crate::steady::{COMMAND_BYTES_MAX, assert_fails, form, steady};
+
+/// The proxy in front of a node, and the address behind it.
+struct Front {
+    proxy: Proxy,
+    listen: String,
+}
+
+/// Forms a cluster whose nodes announce the addresses of proxies.
+async fn form_behind_proxies(cluster: &mut Cluster) -> BTreeMap<u64, Front> {
+    let mut fronts = BTreeMap::new();
+    for number in 1..=cluster.seeds.len() as u64 {
+        let listen = new_address();
+        let proxy = Proxy::new(std::slice::from_ref(&listen)).await;
+        cluster.addresses.insert(number, proxy.address.clone());
+        fronts.insert(number, Front { proxy, listen });
+    }
+
+    cluster.seeds = Vec::from_iter(fronts.values().map(|front| front.proxy.address.clone()));
+    for (number, front) in &fronts {
+        let options = cluster.options(*number).listen_on(&front.listen);
+        cluster.start_with(*number, options).await;
+    }
+    form(cluster).await;
+    fronts
+}
+
+/// Regression: the cluster stood still until an HTTP/2 ping failed, after 350 s.
+#[tokio::test]
+async fn cluster_replaces_connections_that_swallow_data() {
+    let mut cluster: Cluster = Cluster::new(3).with_tls();
+    let fronts = form_behind_proxies(&mut cluster).await;
+
+    for relay in [Relay::Nothing, Relay::OnlyResponses] {
+        for node in cluster.nodes.values() {
+            write(node, "x").await;
+        }
+        for front in fronts.values() {
+            front.proxy.set_open_connections(relay);
+        }
+    }
+    for node in cluster.nodes.values() {
+        write(node, "x").await;
+    }
+}
+
+/// The connection for forwarded commands is the only one that opens while the proxy is faulty.
+#[tokio::test]
+async fn follower_replaces_a_silent_connection_to_its_leader() {
+    let mut cluster: Cluster = Cluster::new(2);
+    let fronts = form_behind_proxies(&mut cluster).await;
+    cluster.node(1).hand_over_to(2).await.unwrap();
+    let follower = cluster.node(1).with_timeout(SHORT_TIMEOUT);
+    wait_for(&follower, |status| status.leading_term.is_none()).await;
+
+    let proxy = &fronts[&2].proxy;
+    proxy.set_new_connections(Relay::Nothing);
+    follower.propose("x").await.unwrap_err();
+    proxy.set_new_connections(Relay::Everything);
+
+    until("a command", async || follower.propose("x").await.ok()).await;
+}
+
+/// For a while, the leader's address leads to node 3, as after an exchange of IP addresses.
+///
+/// Regression: the follower kept that connection, and its commands failed until the next handover.
+#[tokio::test]
+async fn follower_replaces_a_connection_to_another_node_than_its_leader() {
+    let mut cluster = steady(3);
+    let fronts = form_behind_proxies(&mut cluster).await;
+    let follower = cluster.node(2);
+    write(follower, "x").await;
+
+    let proxy = &fronts[&1].proxy;
+    proxy.set_target(&fronts[&3].listen);
+    proxy.set_open_connections(Relay::Close);
+    until("a refusal by node 3", async || {
+        let result = follower.with_timeout(SHORT_TIMEOUT).propose("x").await;
+        result
+            .err()
+            .filter(|error| error.to_string().contains("has the Raft id"))
+    })
+    .await;
+
+    proxy.set_target(&fronts[&1].listen);
+    write(follower, "y").await;
+    assert!(count(follower, "y").await > 0);
+}
+
+/// The command needs more than twice as long as a connection may be silent.
+#[tokio::test]
+async fn slow_connection_carries_the_largest_command() {
+    let mut cluster: Cluster = Cluster::new(1);
+    cluster.customize = quick_elections;
+    let mut cluster = cluster.formed().await;
+
+    let listen = new_address();
+    let proxy = Proxy::new(std::slice::from_ref(&listen)).await;
+    proxy.set_new_connections(Relay::Slowly);
+    cluster.addresses.insert(2, proxy.address.clone());
+    let options = cluster.options(2).listen_on(listen).learner();
+    let learner = cluster.start_with(2, options).await;
+    wait_for(&learner, |status| status.voters() == [1]).await;
+
+    let mut incompressible = fastrand::Rng::with_seed(1);
+    let command = Vec::from_iter((0..COMMAND_BYTES_MAX).map(|_| incompressible.u8(..)));
+    cluster.node(1).propose(command).await.unwrap();
+
+    let index = cluster.node(1).status().raft.unwrap().applied_index;
+    wait_for(&learner, |status| {
+        status.raft.as_ref().unwrap().applied_index >= index
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn client_connects_again_after_a_call_without_a_response() {
+    let cluster = steady(1).formed().await;
+    let proxy = Proxy::new(&cluster.seeds).await;
+    let client = AdminClient::connect(&proxy.address, None).await.unwrap();
+
+    proxy.set_open_connections(Relay::Nothing);
+    let result = client.with_timeout(SHORT_TIMEOUT).status().await;
+    assert_fails(result, ErrorKind::Unavailable, "no response");
+
+    client.status().await.unwrap();
+    assert_eq!(proxy.connection_count(), 2);
+}
