@@ -276,6 +276,14 @@ impl Endpoint {
         check_peer_addresses(settings, &address)?;
         let is_local = bound.ip().is_loopback() && is_loopback(&address);
 
+        // The runtime knows that no cluster can have a port which the system has just chosen.
+        let is_port_new = config.advertise.is_none() && config.peer_listen.ends_with(":0");
+        let address = if is_port_new {
+            SocketAddr::new(bound.ip(), 0).to_string()
+        } else {
+            address
+        };
+
         let options = start::node_options(settings, address, id)
             .listen_on(bound.to_string())
             .listener(listener.into_std()?)

@@ -2,7 +2,8 @@
 //!
 //! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to
 //! the leader. The handle and the service for administration make the same requests. [`joining`]
-//! gives an empty node its cluster, and [`maintenance`] runs in the background.
+//! gives an empty node its cluster, which it creates only on the evidence of a [`vacancy`].
+//! [`maintenance`] runs in the background.
 
 pub(crate) mod attempt;
 pub(crate) mod joining;
@@ -10,3 +11,4 @@ pub(crate) mod maintenance;
 mod probe;
 pub(crate) mod readiness;
 pub(crate) mod request;
+mod vacancy;

@@ -9,6 +9,7 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use crate::calls::maintenance;
 use crate::error::{Error, Result};
+use crate::members::callers::Callers;
 use crate::net::address::Address;
 use crate::net::server::serve;
 use crate::options::Options;
@@ -45,11 +46,15 @@ impl Lifecycle {
         mode: Mode,
     ) -> Result<Self> {
         let mut options = options.checked()?;
+        let is_port_new = Address::parse(&options.address)?.port == 0;
         let listener = bind(&mut options).await?;
 
         let opening = spawn_blocking(move || Worker::open(&dir, machine, options, mode));
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
+        if is_port_new {
+            *worker.shared.callers.lock() = Callers::NewAddress;
+        }
 
         // A runtime that shuts down drops the task, which must stop the node. That can happen
         // before the task's first poll, so the guard is created here.

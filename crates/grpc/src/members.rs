@@ -3,8 +3,10 @@
 //! The replicated [`table`] says which members the cluster should have. The leader derives each
 //! configuration change from it with a [`plan`], so a new leader finishes what the last one began.
 //! Each node's [`address_book`] adds the addresses that the table lacks so far, and checks senders.
+//! An empty node has no table, and watches for [`callers`] that take it for a member.
 
 pub(crate) mod address_book;
+pub(crate) mod callers;
 pub(crate) mod plan;
 pub(crate) mod silence;
 pub(crate) mod table;

@@ -90,15 +90,22 @@ impl<M: Machine> Node<M> {
         }
     }
 
-    /// Creates a cluster with this node as its only member, once every other seed has answered that
-    /// it has none. Those seeds then join by themselves.
+    /// Creates a cluster with this node as its only member, once every seed has answered that it
+    /// has none. Those seeds then join by themselves.
+    ///
+    /// The node or a seed may have lost its store, and its cluster would then call it. The call
+    /// therefore waits until each has listened for 40 ticks, unless the system has chosen its port.
+    /// With [`routes`](Self::routes), run the server before this call.
     ///
     /// Call it at an operator's command. A program that calls it at every start would hide the loss
     /// of all directories.
     ///
     /// # Errors
-    /// - [`ErrorKind::AlreadyExists`]: this node or a seed has a cluster.
-    /// - [`ErrorKind::Unavailable`]: a seed has not answered.
+    /// No cluster was created after these errors:
+    /// - [`ErrorKind::AlreadyExists`]: this node or a seed has a cluster, or a member of a cluster
+    ///   keeps calling one of them. The text names that node.
+    /// - [`ErrorKind::Unavailable`]: a seed has not answered or is a load balancer, or the 40 ticks
+    ///   have not passed before the timeout.
     pub async fn init(&self) -> Result<()> {
         self.call().init().await
     }

@@ -1,7 +1,8 @@
 //! The options of a node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub struct Options {
     pub(crate) listener: Option<Arc<TcpListener>>,
     pub(crate) number: Option<u64>,
     pub(crate) seeds: Vec<String>,
+    /// The names that a test resolves itself.
+    pub(crate) hosts: BTreeMap<String, BTreeSet<SocketAddr>>,
     pub(crate) tls: Option<Tls>,
     pub(crate) is_insecure: bool,
     pub(crate) stays_learner: bool,
@@ -59,6 +62,7 @@ impl Options {
             listener: None,
             number: None,
             seeds: Vec::new(),
+            hosts: BTreeMap::new(),
             tls: None,
             is_insecure: false,
             stays_learner: false,
@@ -80,9 +84,21 @@ impl Options {
     }
 
     /// Sets the addresses at which an empty node looks for its cluster. They may include its own.
-    /// Give them to the first node too, so that it finds the others after the loss of its disk.
+    /// List all nodes, on all nodes, so that each finds the others after the loss of its disk.
+    ///
+    /// The node asks every IP address of a name. A load balancer serves for joins, but
+    /// [`init`](crate::Node::init) refuses it, because its answers need not cover all nodes.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.seeds = seeds.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Makes the probes of seeds resolve `address` to `sockets`, without a name server.
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn resolve(mut self, address: &str, sockets: impl IntoIterator<Item = SocketAddr>) -> Self {
+        self.hosts
+            .insert(address.to_owned(), sockets.into_iter().collect());
         self
     }
 

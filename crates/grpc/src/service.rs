@@ -24,6 +24,8 @@ pub(crate) use self::admin::TIMEOUT_KEY;
 /// Returns both services. The limit on uploads covers only the service for administration, because
 /// nodes limit their own calls.
 pub(crate) fn routes(shared: &Arc<Shared>) -> Routes {
+    shared.callers.lock().begin_listening();
+
     let peer = PeerServer::new(PeerService::new(shared));
     let admin = AdminServer::new(AdminService::new(shared));
     uploads::limit(Routes::new(admin)).add_service(peer)

@@ -16,6 +16,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{Contact, Header, Invitation, MemberTable};
 use crate::mailbox::Mailbox;
 use crate::members::address_book::AddressBook;
+use crate::members::callers::Callers;
 use crate::members::plan::{contains, is_joint};
 use crate::net::budget::Budget;
 use crate::options::Options;
@@ -99,6 +100,7 @@ pub(crate) struct Shared {
     /// Set once the node runs as a member.
     pub identity: OnceLock<Identity>,
     pub address_book: Mutex<AddressBook>,
+    pub callers: Mutex<Callers>,
     pub mailbox: Arc<Mailbox>,
     pub budgets: Budgets,
     pub view: watch::Sender<View>,
@@ -125,6 +127,7 @@ impl Shared {
             store_id: storage.store().store_id()?.into(),
             identity: OnceLock::new(),
             address_book: Mutex::default(),
+            callers: Mutex::default(),
             mailbox: Arc::default(),
             budgets: Budgets {
                 messages: Budget::new(BUDGET_BYTES),

@@ -1,24 +1,27 @@
 //! The attempts of an empty node to create or to join a cluster.
 //!
 //! Invariants:
-//! 1. A node creates a cluster only if each other seed has just answered that it has none.
-//! 2. A node gives no such answer during an attempt of its own. Of two nodes that are each other's
+//! 1. A node creates a cluster only on fresh [evidence](super::vacancy) that none exists.
+//! 2. A node answers no probe during an attempt of its own. Of two nodes that are each other's
 //!    seeds, at most one thus creates a cluster.
 //! 3. A node joins no cluster while its seeds name several.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
 use super::attempt::Call;
-use super::probe::{Probed, probe_all};
+use super::probe::{Probed, probe_seeds};
+use super::vacancy;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, MemberTable};
 use crate::mailbox::{Start, Task};
 use crate::members::table::ANY_NUMBER;
-use crate::shared::already_in_cluster;
+use crate::shared::{Shared, already_in_cluster};
 use crate::status::Phase;
 
 /// A cluster that the seeds have named.
@@ -27,30 +30,16 @@ struct FoundCluster {
     leader: Contact,
 }
 
-/// Creates a cluster of this node, if all seeds answer that they have none.
-pub(super) async fn try_init(call: &Call) -> Result<()> {
+/// Creates a cluster of this node, if none exists. `requested` is the start of the request.
+pub(super) async fn try_init(call: &Call, requested: Instant) -> Result<()> {
     let shared = &call.shared;
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
 
     let invitation = shared.invitation.lock().clone();
-    let mut probe_error = None;
-    for (address, response) in probe_seeds(call, invitation.as_ref()).await? {
-        match response {
-            Ok(response) if response.cluster.is_empty() => {}
-            Ok(_) => {
-                return Err(
-                    already_in_cluster(&address).with_advice("this node joins it by itself")
-                );
-            }
-            Err(error) => probe_error = Some(error),
-        }
-    }
-    if let Some(error) = probe_error {
-        return Err(Error::unavailable(format!(
-            "a seed may have a cluster: {error}; start all seeds before init"
-        )));
-    }
+    let answers = ask_seeds(call, invitation.as_ref()).await?;
+    let check = vacancy::check(shared, &answers, requested.elapsed());
+    call.wait("the seeds", check).await??;
 
     start(call, Start::Init, guard).await
 }
@@ -75,8 +64,10 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     // Use one copy throughout. If the invitation were withdrawn meanwhile, the node would otherwise
     // join the inviter's cluster without the invited number and role.
     let invitation = shared.invitation.lock().clone();
-    let FoundCluster { cluster, leader } =
-        find_cluster(probe_seeds(call, invitation.as_ref()).await?)?;
+    let answers = ask_seeds(call, invitation.as_ref()).await?;
+    let Some(FoundCluster { cluster, leader }) = find_cluster(&answers)? else {
+        return Err(explain_wait(shared, &answers).await);
+    };
 
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
@@ -169,65 +160,72 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
     Ok(Contact::clone(&identity.contact))
 }
 
-/// Asks the configured seeds and those of an invitation for their cluster. Sorts the responses by
-/// address, so that each attempt reports the same error.
-async fn probe_seeds(call: &Call, invitation: Option<&Invitation>) -> Result<Vec<Probed>> {
+/// Asks the configured seeds and those of an invitation for their cluster.
+async fn ask_seeds(call: &Call, invitation: Option<&Invitation>) -> Result<Vec<Probed>> {
     let mut seeds = call.shared.options.seeds.clone();
     if let Some(invitation) = invitation {
         seeds.extend_from_slice(&invitation.seeds);
     }
 
-    let mut responses = call
-        .wait("the seeds", probe_all(&call.shared, &seeds, &[]).join_all())
-        .await?;
-    responses.sort_by(|a, b| a.0.cmp(&b.0));
-    Ok(responses)
+    call.wait("the seeds", probe_seeds(&call.shared, &seeds))
+        .await
 }
 
-/// Returns the cluster and the leader that the seeds name. Fails if they name no cluster, several
-/// clusters or no leader, with a text that says what the node waits for.
-fn find_cluster(responses: Vec<Probed>) -> Result<FoundCluster> {
-    let have_all_answered = responses.iter().all(|(_, response)| response.is_ok());
-
+/// Returns the cluster and the leader that the seeds name, or `None` if they name no cluster. Fails
+/// if they name several clusters or no leader.
+fn find_cluster(answers: &[Probed]) -> Result<Option<FoundCluster>> {
     let mut members = Vec::new();
-    let mut reasons = Vec::new();
-    for (address, response) in responses {
-        match response {
-            Ok(response) if response.cluster.is_empty() => {
-                reasons.push(format!("{address} has no cluster"))
-            }
-            Ok(response) => members.push((address, response)),
-            Err(error) => reasons.push(error.to_string()),
+    for probed in answers {
+        if let Ok(response) = &probed.response
+            && !response.cluster.is_empty()
+        {
+            members.push(response);
         }
     }
 
-    let Some((address, first)) = members.first() else {
-        if have_all_answered {
-            reasons.push("run init once for a new cluster, or invite this node".to_owned());
-        }
-        return Err(Error::unavailable(reasons.join("; ")));
+    let Some(first) = members.first() else {
+        return Ok(None);
     };
-    if let Some((other, _)) = members
-        .iter()
-        .find(|(_, other)| other.cluster != first.cluster)
-    {
+    if let Some(other) = members.iter().find(|other| other.cluster != first.cluster) {
         return Err(Error::invalid(format!(
-            "the seeds {address} and {other} belong to different clusters; correct the seeds"
+            "the seeds {} and {} belong to different clusters; correct the seeds",
+            first.address, other.address
         )));
     }
 
-    match members
-        .iter()
-        .find_map(|(_, response)| response.leader.clone())
-    {
-        Some(leader) => Ok(FoundCluster {
+    match members.iter().find_map(|member| member.leader.clone()) {
+        Some(leader) => Ok(Some(FoundCluster {
             cluster: first.cluster.clone(),
             leader,
-        }),
+        })),
         None => Err(Error::unavailable(format!(
-            "the cluster of {address} has no leader; start a majority of its voters, or recover it"
+            "the cluster of {} has no leader; start a majority of its voters, or recover it",
+            first.address
         ))),
     }
+}
+
+/// Says what a node waits for whose seeds name no cluster. The text suggests `init` only if that
+/// would succeed, because an operator is likely to follow it.
+async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
+    let mut reasons = Vec::new();
+    for probed in answers {
+        reasons.push(match &probed.response {
+            Ok(response) => format!("{} has no cluster", response.address),
+            Err(error) => error.to_string(),
+        });
+    }
+
+    let have_all_answered = answers.iter().all(|probed| probed.response.is_ok());
+    if have_all_answered {
+        reasons.push(match vacancy::check(shared, answers, Duration::ZERO).await {
+            Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \
+                       cluster, run init once"
+                .to_owned(),
+            Err(objection) => objection.to_string(),
+        });
+    }
+    Error::unavailable(reasons.join("; "))
 }
 
 /// Waits until no other attempt to start the node is running, and excludes further attempts.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::attempt::Call;
 use super::joining::try_join;
-use super::probe::probe_all;
+use super::probe::{Probed, probe_all};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
@@ -138,48 +138,61 @@ async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()
 /// hangs, it also adopts a newer leader from the responses.
 ///
 /// Fails if a leader reports this node's removal or replacement, or if a node has another cluster.
-async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
+async fn ask_others(shared: &Arc<Shared>, identity: &Identity) -> Result<()> {
     let members = shared.address_book.lock().contacts();
 
     // A seed at a member's address is asked twice, because another member may run there by now.
     let mut probes = probe_all(shared, &shared.options.seeds, &members);
     let mut result = Ok(());
 
-    while let Some(probed) = probes.join_next().await {
-        // The links already log the nodes that cannot be reached.
-        let Ok((address, Ok(response))) = probed else {
-            continue;
-        };
-        if response.cluster.is_empty() {
-            continue;
-        }
-        if response.cluster != identity.cluster {
-            result = Err(Error::invalid(format!(
-                "{address} belongs to another cluster; correct the seeds, or keep one cluster and \
-                 start the nodes of the other with empty directories"
-            )));
-            continue;
-        }
-        if response.is_replaced {
-            return Err(Error::replaced(identity.contact.number));
-        }
-        if response.is_removed {
-            return Err(Error::removed(identity.contact.number));
-        }
-
-        for contact in response.leader.iter().chain(&response.members) {
-            if shared.options.check_address(&contact.address).is_ok() {
-                shared.address_book.lock().learn(contact);
+    while let Some(answers) = probes.join_next().await {
+        for probed in answers.unwrap_or_default() {
+            match use_answer(shared, identity, probed) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::InvalidInput => result = Err(error),
+                Err(removal) => return Err(removal),
             }
-        }
-
-        if shared.is_thread_hanging()
-            && let Some(leader) = &response.leader
-        {
-            shared.learn_leader(leader.id, response.leading_term);
         }
     }
     result
+}
+
+/// Learns from the answer to one probe. Fails as `ask_others` does.
+fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()> {
+    // The links already log the nodes that cannot be reached.
+    let Ok(response) = probed.response else {
+        return Ok(());
+    };
+    if response.cluster.is_empty() {
+        return Ok(());
+    }
+
+    if response.cluster != identity.cluster {
+        return Err(Error::invalid(format!(
+            "{} belongs to another cluster; correct the seeds, or keep one cluster and start the \
+             nodes of the other with empty directories",
+            probed.address
+        )));
+    }
+    if response.is_replaced {
+        return Err(Error::replaced(identity.contact.number));
+    }
+    if response.is_removed {
+        return Err(Error::removed(identity.contact.number));
+    }
+
+    for contact in response.leader.iter().chain(&response.members) {
+        if shared.options.check_address(&contact.address).is_ok() {
+            shared.address_book.lock().learn(contact);
+        }
+    }
+
+    if shared.is_thread_hanging()
+        && let Some(leader) = &response.leader
+    {
+        shared.learn_leader(leader.id, response.leading_term);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

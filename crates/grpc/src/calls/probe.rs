@@ -1,58 +1,159 @@
 //! Probes, which ask other nodes for their cluster and its leader.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tonic::transport::Channel;
 
 use crate::error::{Error, Result};
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
-use crate::net::connector::{CONNECT_TIMEOUT, channel};
+use crate::net::connector::{CONNECT_TIMEOUT, channel, channel_to_socket};
+use crate::options::Options;
 use crate::shared::{ANY_RECEIVER, Shared};
 
-/// The address of a probed node, and its response.
-pub(super) type Probed = (String, Result<ProbeResponse>);
+/// The answer from one address of a seed, or from a member.
+pub(super) struct Probed {
+    /// The seed, or the address of the member.
+    pub address: String,
+    /// The IP address and port at which a seed was asked. It is `None` for a member, and for a name
+    /// that does not resolve.
+    pub socket: Option<SocketAddr>,
+    pub response: Result<ProbeResponse>,
+}
 
-/// Starts a concurrent probe of each seed and member, except those at this node's own address.
+/// Probes all addresses of each seed and all members concurrently, apart from this node's own
+/// address. Each task returns the answers of one seed or member.
 ///
 /// A probe of a member names the receiver's Raft id, which makes the receiver record this node's
 /// address. A probe of a seed does not: this node may run on a copied directory with the seeds of
 /// the original, whose address must not be replaced.
-pub(super) fn probe_all(shared: &Shared, seeds: &[String], members: &[Contact]) -> JoinSet<Probed> {
-    let seeds = seeds.iter().map(|address| (address, None));
-    let members = members.iter().map(|member| (&member.address, Some(member)));
-
+pub(super) fn probe_all(
+    shared: &Arc<Shared>,
+    seeds: &[String],
+    members: &[Contact],
+) -> JoinSet<Vec<Probed>> {
+    let own_address = &shared.options.address;
     let mut probes = JoinSet::new();
-    for (address, member) in seeds.chain(members) {
-        if *address == shared.options.address {
-            continue;
+
+    for seed in seeds.iter().filter(|seed| *seed != own_address) {
+        probes.spawn(probe_seed(Arc::clone(shared), seed.clone()));
+    }
+    for member in members {
+        if member.address != *own_address {
+            probes.spawn(probe_member(Arc::clone(shared), member.clone()));
         }
-
-        let receiver = member.map_or(ANY_RECEIVER, |member| member.id);
-        let request = ProbeRequest {
-            header: shared
-                .identity
-                .get()
-                .map(|identity| identity.header_to(receiver)),
-            instance: shared.instance.clone(),
-        };
-        let channel = channel(
-            address,
-            shared.options.tls.as_ref(),
-            member.map(|member| member.number),
-        );
-
-        let address = address.clone();
-        probes.spawn(async move {
-            let response = async {
-                match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {
-                    Ok(Ok(response)) => Ok(response.into_inner()),
-                    Ok(Err(status)) => Err(Error::from_status(&address, &status).without_effect()),
-                    Err(_) => Err(Error::unavailable(format!("{address} does not respond"))),
-                }
-            };
-            let response = response.await;
-            (address, response)
-        });
     }
     probes
+}
+
+/// Returns the answers from all addresses of the seeds. They are sorted, so that each attempt
+/// reports the same error.
+pub(super) async fn probe_seeds(shared: &Arc<Shared>, seeds: &[String]) -> Vec<Probed> {
+    let by_seed = probe_all(shared, seeds, &[]).join_all().await;
+
+    let mut answers = Vec::from_iter(by_seed.into_iter().flatten());
+    answers.sort_by(|a, b| (&a.address, a.socket).cmp(&(&b.address, b.socket)));
+    answers
+}
+
+async fn probe_member(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
+    let address = member.address;
+    let channel = channel(&address, shared.options.tls.as_ref(), Some(member.number));
+
+    let response = probe(&shared, channel, &address, member.id).await;
+    vec![Probed {
+        address,
+        socket: None,
+        response,
+    }]
+}
+
+/// Probes each address of a seed's name.
+///
+/// A name such as `localhost` also has addresses in an IP family that the nodes do not use. The
+/// result therefore omits a family in which no node has answered, if one has in the other family.
+async fn probe_seed(shared: Arc<Shared>, seed: String) -> Vec<Probed> {
+    let sockets = match resolve(&shared.options, &seed).await {
+        Ok(sockets) => sockets,
+        Err(error) => {
+            return vec![Probed {
+                address: seed,
+                socket: None,
+                response: Err(error),
+            }];
+        }
+    };
+
+    let mut probes = JoinSet::new();
+    for socket in sockets {
+        probes.spawn(probe_socket(Arc::clone(&shared), seed.clone(), socket));
+    }
+    let mut answers = probes.join_all().await;
+
+    let is_ipv4 = |probed: &Probed| probed.socket.is_some_and(|socket| socket.is_ipv4());
+    let answered = answers.iter().filter(|probed| probed.response.is_ok());
+    let used_families = BTreeSet::from_iter(answered.map(is_ipv4));
+    if !used_families.is_empty() {
+        answers.retain(|probed| used_families.contains(&is_ipv4(probed)));
+    }
+    answers
+}
+
+async fn probe_socket(shared: Arc<Shared>, seed: String, socket: SocketAddr) -> Probed {
+    let channel = channel_to_socket(&seed, socket, shared.options.tls.as_ref());
+    let label = if seed == socket.to_string() {
+        seed.clone()
+    } else {
+        format!("{seed} ({socket})")
+    };
+
+    Probed {
+        address: seed,
+        socket: Some(socket),
+        response: probe(&shared, channel, &label, ANY_RECEIVER).await,
+    }
+}
+
+/// Makes one call. Its errors name the receiver as `label`.
+async fn probe(
+    shared: &Shared,
+    channel: Result<Channel>,
+    label: &str,
+    receiver: u64,
+) -> Result<ProbeResponse> {
+    let identity = shared.identity.get();
+    let request = ProbeRequest {
+        header: identity.map(|identity| identity.header_to(receiver)),
+        instance: shared.instance.clone(),
+    };
+
+    match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(Error::from_status(label, &status).without_effect()),
+        Err(_) => Err(Error::unavailable(format!("{label} does not respond"))),
+    }
+}
+
+/// Returns all IP addresses of `HOST:PORT`, of which there is at least one.
+pub(super) async fn resolve(options: &Options, address: &str) -> Result<BTreeSet<SocketAddr>> {
+    if let Some(sockets) = options.hosts.get(address) {
+        return Ok(sockets.clone());
+    }
+
+    let failure = |cause: &str| Error::unavailable(format!("cannot resolve {address}: {cause}"));
+    let sockets = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
+        Ok(Ok(sockets)) => BTreeSet::from_iter(sockets),
+        Ok(Err(error)) => return Err(failure(&error.to_string())),
+        Err(_) => return Err(failure("timed out")),
+    };
+
+    if sockets.is_empty() {
+        return Err(failure("the name has no address"));
+    }
+    Ok(sockets)
 }

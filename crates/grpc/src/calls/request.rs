@@ -72,7 +72,9 @@ enum Effect {
 
 impl Call {
     pub(crate) async fn init(&self) -> Result<()> {
-        self.retry(Effect::AtMostOnce, || try_init(self)).await
+        let requested = Instant::now();
+        self.retry(Effect::AtMostOnce, || try_init(self, requested))
+            .await
     }
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<Vec<u8>> {

@@ -8,6 +8,7 @@
 //! therefore replace it when it leaves their calls or frames unanswered. The rare pings only close
 //! the connection of a call that has no deadline.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -33,6 +34,18 @@ const PROBES: u32 = 3;
 /// of the node `number`, or without a number that of any node.
 pub(crate) fn channel(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<Channel> {
     Ok(endpoint(address, tls, number)?.connect_with_connector_lazy(connector()))
+}
+
+/// Returns a [`channel`] to `socket`, which is one of the addresses to which `address` resolves.
+pub(crate) fn channel_to_socket(
+    address: &str,
+    socket: SocketAddr,
+    tls: Option<&Tls>,
+) -> Result<Channel> {
+    // The requests keep the name, by which a proxy may route them.
+    let origin = endpoint(address, tls, None)?.uri().clone();
+    let endpoint = endpoint(&socket.to_string(), tls, None)?.origin(origin);
+    Ok(endpoint.connect_with_connector_lazy(connector()))
 }
 
 /// Returns a [`channel`], and a guard whose drop closes its connection and ends its calls.

@@ -90,14 +90,19 @@ impl Link {
         &self.route.receiver
     }
 
+    /// Opens a stream if there is none.
+    pub(crate) fn connect(&mut self) {
+        self.stream
+            .get_or_insert_with(|| Stream::open(Arc::clone(&self.route)));
+    }
+
     /// Queues an envelope without blocking, and opens a stream if there is none. Drops the envelope
     /// before encoding it if the queue is full or the stream has failed.
     pub(crate) fn send(&mut self, envelope: &Envelope) {
-        let stream = self
-            .stream
-            .get_or_insert_with(|| Stream::open(Arc::clone(&self.route)));
+        self.connect();
 
-        if !stream.queue.is_closed()
+        if let Some(stream) = &self.stream
+            && !stream.queue.is_closed()
             && let Some(reservation) = self.budget.try_reserve(envelope.message().size() as usize)
             && let Ok(bytes) = envelope.to_bytes()
         {

@@ -75,23 +75,11 @@ pub(super) fn check_header(
     header: Option<Header>,
     certified: Option<u64>,
 ) -> Result<Contact> {
-    let Some(Header {
-        cluster,
-        sender: Some(sender),
-        receiver,
-    }) = header
-    else {
-        return Err(Error::invalid("the call names no sender"));
-    };
-    shared.options.check_address(&sender.address)?;
-    if let Some(certified) = certified
-        && certified != sender.number
-    {
-        return Err(Error::denied(format!(
-            "node {} has the certificate of node {certified}",
-            sender.number
-        )));
-    }
+    let header = header.unwrap_or_default();
+    let sender = check_sender(shared, &header, certified)?.clone();
+    let Header {
+        cluster, receiver, ..
+    } = header;
 
     // The sender may learn a better address, so these errors let it try again.
     let identity = shared.identity()?;
@@ -105,6 +93,28 @@ pub(super) fn check_header(
         return Err(Error::unavailable(format!(
             "the node at {address} has the Raft id {}, not {receiver}",
             identity.contact.id
+        )));
+    }
+    Ok(sender)
+}
+
+/// Returns the sender in a header, if it has a valid address and the number in its certificate.
+pub(super) fn check_sender<'a>(
+    shared: &Shared,
+    header: &'a Header,
+    certified: Option<u64>,
+) -> Result<&'a Contact> {
+    let Some(sender) = &header.sender else {
+        return Err(Error::invalid("the call names no sender"));
+    };
+    shared.options.check_address(&sender.address)?;
+
+    if let Some(certified) = certified
+        && certified != sender.number
+    {
+        return Err(Error::denied(format!(
+            "node {} has the certificate of node {certified}",
+            sender.number
         )));
     }
     Ok(sender)

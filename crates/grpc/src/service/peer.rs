@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{admit, certified_number, check_header};
+use super::access::{admit, certified_number, check_header, check_sender};
 use super::convert::{Chunks, chunks};
 use crate::calls::attempt::{Call, RIGHT_RECEIVER_KEY};
 use crate::calls::joining::accept_invitation;
@@ -84,17 +84,20 @@ impl Peer for PeerService {
         let is_starting = shared.first_start.try_lock().is_err();
         let has_no_cluster = !is_starting && shared.check_is_empty().is_ok();
 
+        let mut response = ProbeResponse {
+            address: shared.options.address.clone(),
+            ..ProbeResponse::default()
+        };
+
         // A node can be its own seed under another name, and must not hold up its own `init`.
         let is_own_probe = request.instance == shared.instance;
         if has_no_cluster || is_own_probe {
-            return Ok(Response::new(ProbeResponse::default()));
+            response.quiet = Some(shared.callers.lock().quiet());
+            return Ok(Response::new(response));
         }
 
-        let mut response = ProbeResponse {
-            cluster: shared.identity()?.cluster.clone(),
-            leader: shared.leader_contact(),
-            ..ProbeResponse::default()
-        };
+        response.cluster = shared.identity()?.cluster.clone();
+        response.leader = shared.leader_contact();
         if let Some(header) = request.header
             && header.cluster == response.cluster
         {
@@ -175,6 +178,13 @@ impl PeerService {
             Some(FrameKind::Header(header)) => Some(header),
             _ => None,
         };
+
+        if let Some(header) = &header
+            && shared.check_is_empty().is_ok()
+        {
+            check_sender(shared, header, certified)?;
+            shared.callers.lock().record(header.clone());
+        }
 
         // `check_header` refuses another cluster with a retryable error, which `send` does not log.
         if let Some(header) = &header

@@ -12,7 +12,11 @@ use crate::shared::Shared;
 /// The capacity that each link's queue adds for small messages, such as heartbeats.
 const SMALL_MESSAGES_BYTES: u64 = 1 << 20;
 
-/// Invariant: after each tick, each link leads to its receiver's address in the address book.
+/// Invariants, after each tick:
+/// 1. Each link leads to its receiver's address in the address book.
+/// 2. Each other member has a link with a stream, even if there are no messages for it. If that
+///    member has lost its store, these [calls](crate::members::callers) keep it from creating a
+///    second cluster.
 pub(super) struct Peers {
     shared: Arc<Shared>,
     options: Arc<LinkOptions>,
@@ -41,25 +45,15 @@ impl Peers {
         }
     }
 
-    /// Queues an envelope on its receiver's link, which it creates if needed. Drops the envelope if
-    /// the receiver's address is unknown.
+    /// Queues an envelope on its receiver's link. Drops it if the receiver's address is unknown.
     pub(super) fn send(&mut self, envelope: &Envelope) {
-        let id = envelope.to();
-        match self.links.entry(id) {
-            Entry::Occupied(link) => link.into_mut().send(envelope),
-            Entry::Vacant(vacant) => {
-                let receiver = self.shared.address_book.lock().contact(id);
-                if let Some(receiver) = receiver
-                    && let Ok(identity) = self.shared.identity()
-                {
-                    let link = Link::new(&self.options, identity.header_to(id), receiver);
-                    vacant.insert(link).send(envelope);
-                }
-            }
+        if let Some(link) = self.link_to(envelope.to()) {
+            link.send(envelope);
         }
     }
 
-    /// Closes the links to former addresses, and reports the ids whose streams have failed.
+    /// Closes the links to former addresses, reports the ids whose streams have failed, and opens
+    /// the missing streams to members.
     pub(super) fn tick(&mut self, mut on_failure: impl FnMut(u64)) {
         let address_book = self.shared.address_book.lock();
         self.links
@@ -71,5 +65,27 @@ impl Peers {
                 on_failure(*id);
             }
         }
+
+        for member in self.shared.table().members() {
+            if let Some(link) = self.link_to(member.id) {
+                link.connect();
+            }
+        }
+    }
+
+    /// Returns the link to another node, which it creates if that node's address is known.
+    fn link_to(&mut self, id: u64) -> Option<&mut Link> {
+        let vacant = match self.links.entry(id) {
+            Entry::Occupied(link) => return Some(link.into_mut()),
+            Entry::Vacant(vacant) => vacant,
+        };
+
+        let identity = self.shared.identity().ok()?;
+        if id == identity.contact.id {
+            return None;
+        }
+
+        let receiver = self.shared.address_book.lock().contact(id)?;
+        Some(vacant.insert(Link::new(&self.options, identity.header_to(id), receiver)))
     }
 }

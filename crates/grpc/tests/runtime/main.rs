@@ -29,6 +29,7 @@ mod readiness;
 mod recovery;
 mod removals;
 mod replacements;
+mod second_clusters;
 mod starts;
 mod steady;
 mod stops;

@@ -1,0 +1,105 @@
+//! The evidence that no cluster exists, which an empty node needs before it creates one.
+//!
+//! A node that has lost its volume looks the same as a new one, and so may its seeds. The evidence
+//! therefore has three parts:
+//! 1. Each address of each seed has answered that it has no cluster.
+//! 2. Each answer comes from the node that belongs at that address. A load balancer could send all
+//!    probes to empty nodes, or to the prober itself.
+//! 3. No member of any cluster has [called](crate::members::callers) this node or one of its seeds
+//!    for [`QUIET_TICKS`].
+
+use std::time::Duration;
+
+use super::probe::{Probed, resolve};
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::{ProbeResponse, Quiet};
+use crate::options::Options;
+use crate::shared::{Shared, already_in_cluster};
+
+/// Gives a member time to notice that its connection to the lost store has failed, which can take
+/// two default election timeouts if the store's machine has vanished.
+const QUIET_TICKS: u32 = 40;
+
+/// Fails unless the answers of the seeds show that no cluster exists.
+///
+/// The error is `AlreadyExists` if a seed has a cluster, or if a member has called within the last
+/// `waited`, which is the age of the caller's request. Otherwise the caller may try again.
+pub(super) async fn check(shared: &Shared, answers: &[Probed], waited: Duration) -> Result<()> {
+    let options = &shared.options;
+    let own_quiet = shared.callers.lock().quiet();
+    let mut results = vec![check_quiet(options, &options.address, &own_quiet, waited)];
+    for probed in answers {
+        results.push(check_seed(options, probed, waited).await);
+    }
+
+    // Proof of a cluster takes precedence over a lack of evidence.
+    let errors = results.into_iter().filter_map(Result::err);
+    match errors.max_by_key(|error| !error.is_retryable()) {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+async fn check_seed(options: &Options, probed: &Probed, waited: Duration) -> Result<()> {
+    let response = probed.response.as_ref().map_err(|error| {
+        Error::unavailable(format!(
+            "a seed may have a cluster: {error}; start all seeds before init"
+        ))
+    })?;
+    if !response.cluster.is_empty() {
+        return Err(already_in_cluster(&probed.address).with_advice("this node joins it by itself"));
+    }
+
+    check_is_direct(options, probed, response).await?;
+
+    let quiet = response.quiet.clone().unwrap_or_default();
+    check_quiet(options, &response.address, &quiet, waited)
+}
+
+/// Fails unless the node that has answered announces the address at which it was asked.
+async fn check_is_direct(options: &Options, probed: &Probed, response: &ProbeResponse) -> Result<()> {
+    let seed = &probed.address;
+    let announced = &response.address;
+    if announced == seed {
+        return Ok(());
+    }
+
+    let sockets = resolve(options, announced).await?;
+    if probed.socket.is_some_and(|socket| sockets.contains(&socket)) {
+        return Ok(());
+    }
+    Err(Error::unavailable(format!(
+        "the seed {seed} leads to the node at {announced}, as a load balancer would, and may hide a \
+         cluster; for init, list the address that each node announces"
+    )))
+}
+
+/// Fails unless the empty node at `address` has listened for long enough without a member's call.
+fn check_quiet(options: &Options, address: &str, quiet: &Quiet, waited: Duration) -> Result<()> {
+    let required = QUIET_TICKS * options.tick;
+    let elapsed = Duration::from_millis(quiet.millis);
+    if elapsed >= required {
+        return Ok(());
+    }
+
+    let Some(call) = &quiet.last_call else {
+        return Err(Error::unavailable(format!(
+            "the node at {address} has listened for only {elapsed:?}, and waits for {required:?} \
+             in case a cluster calls it; serve its port, and try again"
+        )));
+    };
+
+    let caller = call.sender.clone().unwrap_or_default();
+    let text = format!(
+        "node {} at {} calls the empty node at {address} as a member of cluster {:.32}, so that \
+         node has lost its store; add the caller to its seeds, or let a member invite it with add; \
+         if that cluster is obsolete, stop its nodes",
+        caller.number, caller.address, call.cluster
+    );
+
+    // An earlier call may stem from a node that the operator has stopped for this request.
+    if elapsed < waited {
+        return Err(Error::new(ErrorKind::AlreadyExists, text));
+    }
+    Err(Error::unavailable(text))
+}
