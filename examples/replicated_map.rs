@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::task::{Wake, Waker};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use raft_rocks::node::{
     Context, DurableNode, Envelope, FrozenState, MachineResult, NodeConfig, Outcome, RequestId,
@@ -72,7 +72,7 @@ impl StateMachine for Map {
 
 fn main() -> Result<()> {
     env_logger::init();
-    let usage = "arguments: ID, or ID recover [BACKUP]";
+    let usage = "arguments: ID, or ID force-new-cluster [BACKUP]";
     let id = env::args().nth(1).ok_or(usage)?.parse()?;
     let config = NodeConfig::new(env::var("CLUSTER").unwrap_or("map".into()), id);
     let len_max = config.envelope_bytes_max;
@@ -80,12 +80,15 @@ fn main() -> Result<()> {
     let dir = format!("data/node-{id}");
     let mut node = match env::args().nth(2).as_deref() {
         None => start(&dir, config)?,
-        Some("recover") => {
+        Some("force-new-cluster") => {
             if let Some(backup) = env::args().nth(3) {
                 RaftStore::restore(backup, &dir)?;
             }
             let storage = RaftMachineStorage::open(&dir, StoreOptions::default())?;
-            DurableNode::recover(storage, config, Map::default())?
+
+            // By the clock, the new cluster repeats no index of an earlier one.
+            let min_index = UNIX_EPOCH.elapsed()?.as_micros().try_into()?;
+            DurableNode::force_new_cluster(storage, config, Map::default(), min_index)?
         }
         Some(_) => return Err(usage.into()),
     };

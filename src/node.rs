@@ -1,7 +1,7 @@
 //! [`DurableNode`], a driver for one Raft group, and the [`StateMachine`] that it runs.
 //!
 //! The [crate's example](crate#example-with-a-durablenode) runs a group of one. The chapters
-//! [Your own transport] and [Operations] add a transport, shutdowns, backups and recovery.
+//! [Your own transport] and [Operations] add a transport, shutdowns, backups and restores.
 //!
 //! [Your own transport]: crate::docs::transport
 //! [Operations]: crate::docs::operations
@@ -92,7 +92,7 @@ pub use self::options::NodeConfig;
 /// [waker](Self::set_waker), the node keeps working while its disk syncs commands.
 ///
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join),
-/// [`adopt`](Self::adopt) or [`recover`](Self::recover). Each later one is
+/// [`adopt`](Self::adopt) or [`force_new_cluster`](Self::force_new_cluster). Each later one is
 /// [`restart`](Self::restart).
 ///
 /// The transport may lose, repeat and reorder messages. The node forwards no messages of others, so

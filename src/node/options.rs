@@ -70,7 +70,7 @@ pub struct NodeConfig {
     /// apply to the snapshots of a [plain `RawNode`](super::Envelope::from_plain).
     pub envelope_bytes_max: u64,
     /// The [membership data](super::DurableNode::membership_data) with which `bootstrap` and
-    /// `recover` begin a cluster; the default is empty. The other starts do not use it.
+    /// `force_new_cluster` begin a cluster; the default is empty. The other starts do not use it.
     ///
     /// All initial members pass the same value, of at most
     /// [`membership_data_bytes_max`](Self::membership_data_bytes_max).

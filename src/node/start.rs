@@ -2,8 +2,8 @@
 //!
 //! Each start checks that the store has the expected contents, brings the machine to the stored
 //! applied index, writes the node's [`Identity`], and applies the remaining committed entries.
-//! `bootstrap` also stores the initial snapshot. `recover` also commits the whole log, and replaces
-//! the members.
+//! `bootstrap` also stores the initial snapshot. `force_new_cluster` also commits the whole log,
+//! and replaces the members.
 //!
 //! Invariants:
 //! 1. A store gets its identity atomically with, or after, all else that a restart needs. An
@@ -17,7 +17,7 @@ mod checks;
 use raft::RawNode;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
-use self::checks::{StoreContents, check_recoverable, check_start, new_identity};
+use self::checks::{StoreContents, check_forced_start, check_start, new_identity};
 use super::DurableNode;
 use super::calls::fuse::Fuse;
 use super::calls::requests::Requests;
@@ -164,7 +164,7 @@ impl<M: StateMachine> DurableNode<M> {
         DurableNode::start(storage, config, applier, identity, "restart")
     }
 
-    /// Forms a new cluster after the loss of a majority, with this node as its only member. The
+    /// Forces a new cluster after the loss of a majority, with this node as its only member. The
     /// store is that of a surviving member, or a [restored](crate::RaftStore::restore) backup.
     /// `config` needs a new name of the cluster, and may have any id. Its
     /// [`initial_membership_data`](NodeConfig::initial_membership_data), even if empty, replaces a
@@ -174,8 +174,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// seen any outcome. **Commands that this store lacks are lost.** External data is not a part
     /// of a backup, and has to be at an index within the log.
     ///
-    /// The new cluster refuses the former members and the result of any other recovery. Further
-    /// nodes [`join`](Self::join) it with empty stores.
+    /// The new cluster refuses the former members and any other forced cluster. Further nodes
+    /// [`join`](Self::join) it with empty stores.
     ///
     /// # Errors
     /// The errors of the store and of the machine. After these and after a crash, retry the call.
@@ -185,22 +185,27 @@ impl<M: StateMachine> DurableNode<M> {
     ///   store of another member, or a backup.
     /// - [`ErrorKind::InvalidInput`]: the store has this name of the cluster already. Or `config`,
     ///   the store or the machine's data is invalid, as in [`restart`](Self::restart).
-    pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
+    pub fn force_new_cluster(
+        storage: RaftMachineStorage,
+        config: NodeConfig,
+        machine: M,
+        _min_index: u64,
+    ) -> Result<Self> {
         let mut identity = new_identity(&storage, &config)?;
-        let mut former_identity = check_recoverable(&storage, &config)?;
+        let mut former_identity = check_forced_start(&storage, &config)?;
         let former_data = MembershipData::load(&storage)?;
         let applier = Applier::new(machine, &storage)?;
         let mut state = resume_machine(&storage, &config, applier, &mut former_identity)?;
 
         // Commit the whole log. It then contradicts the log of the former cluster, so the same
-        // write marks the store, which from now on refuses every start except `recover`.
-        former_identity.is_recovering = true;
+        // write marks the store, which from now on refuses every other start.
+        former_identity.is_being_forced = true;
         commit_all(&storage, &former_identity)?;
 
         // The new membership data gets the last index, which must exceed that of the former data.
         extend_log_past(&storage, former_data.index)?;
         let end = storage.log_range().end;
-        log::debug!("node {} recovers the entries before {end}", identity.node);
+        log::debug!("node {} applies the entries before {end}", identity.node);
 
         // Apply the commands with this node as the only member. The configuration changes in the
         // log have no effect.
@@ -230,7 +235,7 @@ impl<M: StateMachine> DurableNode<M> {
             .write()?;
 
         let state = AppliedState::new(&storage, &config, state.applier)?;
-        DurableNode::start_raft(storage, &config, state, identity, "recover")
+        DurableNode::start_raft(storage, &config, state, identity, "force_new_cluster")
     }
 
     /// Brings the machine to the stored applied index, stores the identity, and starts the node.
@@ -371,7 +376,7 @@ fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<()> {
 
 /// Appends and commits empty entries until the last one is after `index`.
 ///
-/// A snapshot can bring membership data from beyond the end of the log. The values of a recovered
+/// A snapshot can bring membership data from beyond the end of the log. The values of a forced
 /// cluster need higher indexes than that one.
 fn extend_log_past(storage: &RaftMachineStorage, index: u64) -> Result<()> {
     const ENTRIES_PER_WRITE: u64 = 1 << 14;

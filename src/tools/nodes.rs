@@ -14,7 +14,7 @@ impl View {
     ///
     /// # Errors
     /// Returns the error that the restart would give: the store is a backup, its id is not the one
-    /// that a node has recorded, a node's recovery is incomplete, or a node has recorded that it
+    /// that a node has recorded, a forced cluster is incomplete, or a node has recorded that it
     /// lost acknowledged entries.
     pub fn check_restart(&self) -> Result<()> {
         check_restored(&self.dir)?;

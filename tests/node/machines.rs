@@ -16,7 +16,7 @@ use crate::common::deadline::LoopDeadline;
 use crate::common::{assert_refused, snapshot_files, unsynced};
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
 use crate::harness::setup::{MIB, Setup, scaled};
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, Node, force_new_cluster};
 use crate::heap::peak_bytes;
 
 /// A machine whose data is rows in the store.
@@ -234,8 +234,8 @@ fn snapshot_is_restored_to_the_store_in_parts_and_once() {
     }
 }
 
-/// The machine panics after three quarters of a restore. Both a restart and a recovery from a
-/// backup of that moment must end with the whole state.
+/// The machine panics after three quarters of a restore. Both a restart and a cluster forced
+/// from a backup of that moment must end with the whole state.
 #[test]
 fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
     let mut cluster = receive_large_snapshot(Restore::Panics);
@@ -249,7 +249,7 @@ fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
     cluster.start(2, Node::restart).unwrap();
     RaftStore::restore(&backup, cluster.dir(3)).unwrap();
     cluster.setup.config.cluster = "new".to_owned();
-    cluster.start(3, Node::recover).unwrap();
+    cluster.start(3, force_new_cluster).unwrap();
 
     for id in [2, 3] {
         assert_eq!(cluster.count(id), 1);

@@ -11,7 +11,7 @@ use raft_rocks::node::{Envelope, MembershipData, Outcome, stored_node};
 use crate::common::{assert_refused, entry, logging, snapshot};
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::setup::{CLUSTER, KIB, MIB, Setup};
-use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Node};
+use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Node, force_new_cluster};
 
 const NO_CHANGE: &[(ConfChangeType, u64)] = &[(AddNode, 1)];
 const FOREIGN_CONTEXT: &[u8] = b"the address of a node, as another application encodes it";
@@ -271,7 +271,7 @@ fn initial_members_with_different_values_refuse_each_other() {
 }
 
 #[test]
-fn recovery_replaces_even_a_value_beyond_the_log_at_a_higher_index() {
+fn forced_cluster_replaces_even_a_value_beyond_the_log_at_a_higher_index() {
     for (place, text) in PLACES.into_iter().zip(["new", ""].into_iter().cycle()) {
         let mut cluster = learner_with_value_beyond_its_log(place);
         let former = data(&mut cluster, 2);
@@ -279,7 +279,7 @@ fn recovery_replaces_even_a_value_beyond_the_log_at_a_higher_index() {
 
         cluster.setup.config.cluster = "new".to_owned();
         cluster.setup.config.initial_membership_data = text.into();
-        cluster.start(2, Node::recover).unwrap();
+        cluster.start(2, force_new_cluster).unwrap();
         cluster.settle();
         assert!(data(&mut cluster, 2).index > former.index);
         assert_eq!(data(&mut cluster, 2).bytes, text.as_bytes());

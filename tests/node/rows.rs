@@ -294,7 +294,7 @@ fn stopped_group_keeps_its_families_after_a_reopen() {
 
     other.initialize_with_conf_state(([1], [])).unwrap();
     refuse(DurableNode::adopt);
-    refuse(DurableNode::recover);
+    refuse(|storage, config, machine| DurableNode::force_new_cluster(storage, config, machine, 0));
 
     let mut separate = tables(0);
     separate.families = &["b"];

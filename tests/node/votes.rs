@@ -9,13 +9,13 @@ use crate::common::{assert_refused, copy_store};
 use crate::harness::counters::Place;
 use crate::harness::history::History;
 use crate::harness::setup::Setup;
-use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node};
+use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, force_new_cluster};
 
 /// Node 2 returns on a copy from before the second command, and a heartbeat exposes that.
 ///
 /// Regression: a supervisor could restart the node, whose vote then elected a lagging member.
 #[test]
-fn exposed_older_copy_refuses_to_restart_but_can_be_recovered() {
+fn exposed_older_copy_refuses_to_restart_but_can_force_a_cluster() {
     let mut cluster = Cluster::new(2, Place::Memory);
     let copy = cluster.root.path().join("copy");
     cluster.propose(1);
@@ -36,7 +36,7 @@ fn exposed_older_copy_refuses_to_restart_but_can_be_recovered() {
     assert_refused(cluster.start(2, Node::restart), Corruption, "older copy");
 
     cluster.setup.config.cluster = "new".to_owned();
-    cluster.start(2, Node::recover).unwrap();
+    cluster.start(2, force_new_cluster).unwrap();
     cluster.start(2, Node::restart).unwrap();
     assert_eq!(cluster.count(2), 1);
 }

@@ -166,10 +166,10 @@ impl RepairPlan {
         if view.groups().is_err() {
             self.add_obstacle("the store: RocksDB cannot list its groups".to_owned());
         } else if self.store == StoreRepair::AcceptLoss
-            && let Some(why) = obstacle_to_recovery(view, scans)
+            && let Some(why) = obstacle_to_new_cluster(view, scans)
         {
             self.add_obstacle(format!(
-                "the store: its node would have to be recovered, but {why}"
+                "the store: its node would have to force a new cluster, but {why}"
             ));
         }
     }
@@ -233,11 +233,11 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
     }
 }
 
-/// Returns why no group could start under a new store id, which only `DurableNode::recover` and a
-/// plain `RawNode` accept.
-fn obstacle_to_recovery(view: &View, scans: &[GroupScan]) -> Option<&'static str> {
-    let needs_recovery = |scan: &GroupScan| view.has_durable_node(scan.states.group);
-    if scans.is_empty() || !scans.iter().all(needs_recovery) {
+/// Returns why no group could start under a new store id, which only a plain `RawNode` and
+/// `DurableNode::force_new_cluster` accept.
+fn obstacle_to_new_cluster(view: &View, scans: &[GroupScan]) -> Option<&'static str> {
+    let needs_new_cluster = |scan: &GroupScan| view.has_durable_node(scan.states.group);
+    if scans.is_empty() || !scans.iter().all(needs_new_cluster) {
         return None;
     }
 

@@ -97,7 +97,7 @@ fn undo_copy_does_not_open_even_after_its_repair() {
 }
 
 /// Asserts that `doctor` quotes the error of a restart, and that its remedy works.
-fn assert_needs_recovery(store: &Path) {
+fn assert_needs_forced_cluster(store: &Path) {
     let refusal = restart(store).map(drop).unwrap_err().to_string();
     let doctor = on(store, &["doctor"]);
     assert!(doctor.stdout.contains(&refusal), "{doctor}");
@@ -107,14 +107,15 @@ fn assert_needs_recovery(store: &Path) {
     );
 
     let storage = open(store).group(0).unwrap();
-    assert_works(DurableNode::recover(storage, NodeConfig::new("next", 1), Rows).unwrap());
+    let config = NodeConfig::new("next", 1);
+    assert_works(DurableNode::force_new_cluster(storage, config, Rows, 0).unwrap());
     let doctor = on(store, &["doctor"]);
     assert!(doctor.stdout.contains("The store is sound"), "{doctor}");
 }
 
-/// Regression: `doctor` said that the node can start, and nothing named the recovery.
+/// Regression: `doctor` said that the node can start, and nothing named the forced cluster.
 #[test]
-fn accepted_loss_is_followed_by_a_recovery() {
+fn accepted_loss_is_followed_by_a_forced_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let store = make_store(dir.path());
     fs::remove_file(store.join("sync-marker")).unwrap();
@@ -123,14 +124,14 @@ fn accepted_loss_is_followed_by_a_recovery() {
 
     assert_eq!(repaired.code, 0, "{repaired}");
     assert!(
-        repaired.stderr.contains("DurableNode::recover"),
+        repaired.stderr.contains("DurableNode::force_new_cluster"),
         "{repaired}"
     );
-    assert_needs_recovery(&store);
+    assert_needs_forced_cluster(&store);
 }
 
 #[test]
-fn backup_is_followed_by_a_restore_and_a_recovery() {
+fn backup_is_followed_by_a_restore_and_a_forced_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let store = make_store(dir.path());
     let backup = dir.path().join("backup");
@@ -144,7 +145,7 @@ fn backup_is_followed_by_a_restore_and_a_recovery() {
         on(&backup, &["restore", restored.to_str().unwrap()]).code,
         0
     );
-    assert_needs_recovery(&restored);
+    assert_needs_forced_cluster(&restored);
 }
 
 /// Regression: the best choice was `repair --from`, which no bare `DurableNode` answers.

@@ -33,7 +33,7 @@ const MARKER: &[u8] = b"\xffraft-rocks/membership-data\0";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MembershipData {
-    /// The log index of the configuration change, bootstrap or recovery that has set the value.
+    /// The log index of the configuration change, bootstrap or forced cluster that has set it.
     pub index: u64,
     /// The value, which the node does not interpret.
     pub bytes: Vec<u8>,
@@ -53,7 +53,7 @@ impl MembershipData {
 
     /// Adds a write to `batch` that replaces this stored value by `bytes` at `index`.
     ///
-    /// A bootstrap and a recovery call this when they begin a new cluster. After a recovery, the
+    /// `bootstrap` and `force_new_cluster` call this to begin a cluster. In a forced one, the
     /// store may have a value of the former cluster, which even empty `bytes` must replace. If it
     /// has none and `bytes` is empty, the store needs no record, and the batch stays unchanged.
     pub(in crate::node) fn replace_in<'a>(

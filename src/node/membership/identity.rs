@@ -69,16 +69,16 @@ pub(crate) struct Identity {
     /// name but different histories.
     ///
     /// The value is a checksum of the initial voters, state and membership data, or a random number
-    /// after a recovery. It is 0 (unknown) in an adopted group, and on a joining node before its
+    /// in a forced cluster. It is 0 (unknown) in an adopted group, and on a joining node before its
     /// first snapshot.
     #[prost(fixed32, tag = "4")]
     pub origin: u32,
     /// Whether the machine of the last start kept its data in the store.
     #[prost(bool, tag = "5")]
     pub has_data_in_store: bool,
-    /// Whether a recovery has begun, so that the log is no longer that of this cluster.
+    /// Whether `force_new_cluster` has changed the log, which is no longer that of this cluster.
     #[prost(bool, tag = "6")]
-    pub is_recovering: bool,
+    pub is_being_forced: bool,
     /// An index that the node has acknowledged and this store lacks, if a leader has proved that.
     #[prost(uint64, optional, tag = "7")]
     pub lost_index: Option<u64>,
@@ -121,15 +121,15 @@ impl Identity {
         Ok(())
     }
 
-    /// Refuses a store whose recovery is incomplete, or whose present `store_id` differs from the
-    /// id in this record. Such a store can lack entries or votes that the cluster relies on.
+    /// Refuses a store whose forced cluster is incomplete, or whose present `store_id` differs from
+    /// the id in this record. Such a store can lack entries or votes that the cluster relies on.
     pub(crate) fn check_store(&self, store_id: &[u8]) -> Result<()> {
-        let reason = if self.is_recovering {
-            "its recovery is incomplete; repeat DurableNode::recover"
+        let reason = if self.is_being_forced {
+            "its forced cluster is incomplete; repeat DurableNode::force_new_cluster"
         } else if self.store_id != store_id {
             "it is a restored copy, or was repaired with a loss, and can lack votes; use \
-             DurableNode::join with a new id and an empty directory, or DurableNode::recover if \
-             the cluster is lost"
+             DurableNode::join with a new id and an empty directory, or \
+             DurableNode::force_new_cluster if the cluster is lost"
         } else {
             return Ok(());
         };
@@ -223,10 +223,10 @@ impl Identity {
         } else if origin != UNKNOWN_ORIGIN && self.origin != UNKNOWN_ORIGIN && origin != self.origin
         {
             Some(
-                "belongs to a group that began with other voters, other membership data, another \
-                 state or another recovery; check that equal states give their snapshot's bytes \
-                 in the same order, which a HashMap does not, or else replace the node whose start \
-                 was wrong by one that joins under a new id",
+                "belongs to a group that began with other voters, other membership data or \
+                 another state, or to another forced cluster; check that equal states give their \
+                 snapshot's bytes in the same order, which a HashMap does not, or else replace the \
+                 node whose start was wrong by one that joins under a new id",
             )
         } else {
             None

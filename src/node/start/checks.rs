@@ -8,13 +8,13 @@ use crate::storage::RaftMachineStorage;
 /// Checks that the store can form the new cluster of `config`, and returns its former identity.
 ///
 /// The store of a plain `RawNode` has no identity, and yields the default one.
-pub(super) fn check_recoverable(
+pub(super) fn check_forced_start(
     storage: &RaftMachineStorage,
     config: &NodeConfig,
 ) -> Result<Identity> {
     let stored = stored_identity(storage)?;
     if storage.conf_state().voters.is_empty() {
-        let advice = "has no state to recover; use that of another member, or restore a backup";
+        let advice = "has no state for a new cluster; use that of another member, or a backup";
         return Err(Error(Reason::WrongStart {
             advice,
             exists: false,
@@ -25,7 +25,7 @@ pub(super) fn check_recoverable(
         && identity.cluster == config.cluster
     {
         let reason = "the store has this name already; choose a new one, or use \
-                      DurableNode::restart if the recovery is complete";
+                      DurableNode::restart if the new cluster has been forced";
         return Err(Error::invalid("cluster", reason));
     }
 

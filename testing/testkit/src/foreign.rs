@@ -35,7 +35,7 @@ pub fn assert_durable_node_refuses(storage: &RaftMachineStorage, owner: &str) {
     let starts: [fn(_, _, _) -> _; 5] = [
         DurableNode::adopt,
         DurableNode::join,
-        DurableNode::recover,
+        |storage, config, machine| DurableNode::force_new_cluster(storage, config, machine, 0),
         DurableNode::restart,
         |storage, config, machine| DurableNode::bootstrap(storage, config, machine, &[1]),
     ];

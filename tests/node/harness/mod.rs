@@ -111,6 +111,15 @@ pub fn command(bytes: u64) -> Vec<u8> {
     command
 }
 
+/// Forces a new cluster without a minimum for its indexes.
+pub fn force_new_cluster(
+    storage: RaftMachineStorage,
+    config: NodeConfig,
+    machine: Machine,
+) -> Result<Node> {
+    Node::force_new_cluster(storage, config, machine, 0)
+}
+
 impl Cluster {
     /// Returns a cluster without nodes. With a history, each event is checked.
     pub fn empty(setup: Setup, history: Option<History>) -> Self {

@@ -16,7 +16,7 @@ const REPLACE: &str = "replace the node: remove it from the cluster, then add a 
     id and an empty directory, as a learner; a cluster with a majority of healthy nodes loses \
     nothing";
 const BACKUP: &str = "if the whole cluster is lost, restore a backup (`raft-rocks-ctl restore BACKUP \
-    DIR`) and create a new cluster on it, for instance with DurableNode::recover";
+    DIR`) and create a new cluster on it, for instance with DurableNode::force_new_cluster";
 const COPY_ENTRIES: &str = "copy the entries from a running node of the cluster \
     (`raft-rocks-ctl repair STORE --from HOST:PORT --yes`); nothing is lost";
 const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --accept-loss`) if this is the \

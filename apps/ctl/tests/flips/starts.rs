@@ -74,9 +74,9 @@ fn snapshot_that_the_rows_contain_is_discarded_without_loss() {
     assert_restart(&[store], 0, &Rows);
 }
 
-/// A store without its sync marker gets a new id, with which only a recovery can start its node.
+/// A store without its sync marker gets a new id, with which its node can only force a cluster.
 #[test]
-fn new_store_id_is_not_offered_if_the_recovery_would_fail() {
+fn new_store_id_is_not_offered_if_a_forced_cluster_would_fail() {
     let joining = Store::new(&[FAMILY]);
     DurableNode::join(joining.group(0), config(2), Rows).unwrap();
 

@@ -201,7 +201,8 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
     membership.table.needs_invitation = was_removed;
     membership.store(&storage)?;
 
-    let node = DurableNode::recover(storage, membership.initial_config(shared), machine)?;
+    let config = membership.initial_config(shared);
+    let node = DurableNode::force_new_cluster(storage, config, machine, 0)?;
     membership.into_event_loop(shared, node)
 }
 

@@ -11,7 +11,7 @@ use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::{assert_refused, flip_bit, flushed_table, logging};
 use crate::harness::counters::{FAMILY, PLACES, Place};
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, Node, force_new_cluster};
 
 /// Returns a cluster of three in which only node 1 still has its store. Its log has five commands:
 /// three are committed, at the indexes 3 to 5. The other two and its own removal are not.
@@ -27,7 +27,7 @@ fn survivor(place: Place) -> Cluster {
     cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
     cluster.propose(1);
 
-    // A recovery needs a new name for the cluster.
+    // A forced cluster needs a new name.
     cluster.setup.config.cluster = "new".to_owned();
     cluster
 }
@@ -37,7 +37,7 @@ fn survivor_forms_a_cluster_with_every_command_and_can_grow() {
     for place in PLACES {
         let mut cluster = survivor(place);
 
-        cluster.start(1, Node::recover).unwrap();
+        cluster.start(1, force_new_cluster).unwrap();
         assert_eq!(cluster.count(1), 5, "{place:?}");
 
         // The new cluster accepts a sixth command, and survives a restart.
@@ -56,9 +56,9 @@ fn survivor_forms_a_cluster_with_every_command_and_can_grow() {
     }
 }
 
-/// Nodes 2 and 3 each recover a new cluster of the same name from one backup. Node 2 must refuse
+/// Nodes 2 and 3 each force a new cluster of the same name from one backup. Node 2 must refuse
 /// messages from both the old leader and node 3.
-fn recovered_backup_refuses_former_members_and_other_recoveries(effort: Effort) {
+fn forced_cluster_refuses_former_members_and_other_forced_clusters(effort: Effort) {
     for place in effort.first_or_all([Place::Memory, Place::Store]) {
         let mut cluster = Cluster::new(3, place);
         cluster.propose(1);
@@ -69,8 +69,12 @@ fn recovered_backup_refuses_former_members_and_other_recoveries(effort: Effort) 
         for id in [2, 3] {
             cluster.lose_store(id);
             RaftStore::restore(&backup, cluster.dir(id)).unwrap();
-            assert_refused(cluster.start(id, Node::restart), InvalidInput, "::recover");
-            cluster.start(id, Node::recover).unwrap();
+            assert_refused(
+                cluster.start(id, Node::restart),
+                InvalidInput,
+                "::force_new_cluster",
+            );
+            cluster.start(id, force_new_cluster).unwrap();
             cluster.propose(id);
 
             // One command is from the backup, and one is new.
@@ -83,36 +87,40 @@ fn recovered_backup_refuses_former_members_and_other_recoveries(effort: Effort) 
             .node(3)
             .change_members(&[(AddLearnerNode, 2)])
             .unwrap();
-        for (sender, fault) in [(1, "another name"), (3, "another recovery")] {
+        for (sender, fault) in [(1, "another name"), (3, "another forced cluster")] {
             let envelope = cluster.output(sender).remove(0);
             assert_refused(cluster.node(2).step(envelope), InvalidInput, fault);
         }
     }
 }
-brief_and_thorough!(recovered_backup_refuses_former_members_and_other_recoveries);
+brief_and_thorough!(forced_cluster_refuses_former_members_and_other_forced_clusters);
 
 #[test]
-fn recovery_refuses_the_stored_name_and_a_store_without_state() {
+fn forced_cluster_refuses_the_stored_name_and_a_store_without_state() {
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.start(2, Node::join).unwrap();
 
     // The configuration still has the name of the old cluster.
-    assert_refused(cluster.start(1, Node::recover), InvalidInput, "new one");
+    assert_refused(cluster.start(1, force_new_cluster), InvalidInput, "new one");
 
     // Node 2 has joined but never received a snapshot, and node 3 has never run.
     cluster.setup.config.cluster = "new".to_owned();
-    assert_refused(cluster.start(2, Node::recover), NotFound, "no state");
-    assert_refused(cluster.start(3, Node::recover), NotFound, "no state");
+    assert_refused(cluster.start(2, force_new_cluster), NotFound, "no state");
+    assert_refused(cluster.start(3, force_new_cluster), NotFound, "no state");
 
-    // After a recovery, the new name is the stored one, so a second recovery is refused.
-    cluster.start(1, Node::recover).unwrap();
-    assert_refused(cluster.start(1, Node::recover), InvalidInput, "::restart");
+    // Afterwards the new name is the stored one, so a second call is refused.
+    cluster.start(1, force_new_cluster).unwrap();
+    assert_refused(
+        cluster.start(1, force_new_cluster),
+        InvalidInput,
+        "::restart",
+    );
 }
 
-/// The survivor has a corrupt row that no command of its log reads. The recovery must name the file,
+/// The survivor has a corrupt row that no command of its log reads. The call must name the file,
 /// and succeed once the file is intact again.
 #[test]
-fn recovery_refuses_corrupt_rows() {
+fn forced_cluster_refuses_corrupt_rows() {
     let mut cluster = survivor(Place::Store);
     let mut value = vec![0; 64 << 10];
     fastrand::Rng::with_seed(1).fill(&mut value);
@@ -129,17 +137,17 @@ fn recovery_refuses_corrupt_rows() {
     let name = table.file_name().unwrap().to_str().unwrap();
 
     flip_bit(&table);
-    assert_refused(cluster.start(1, Node::recover), Corruption, name);
+    assert_refused(cluster.start(1, force_new_cluster), Corruption, name);
 
     flip_bit(&table);
-    cluster.start(1, Node::recover).unwrap();
+    cluster.start(1, force_new_cluster).unwrap();
 }
 
-/// A recovery is interrupted by a panic, each time one step later: at a log line, or within a
-/// command. After each interruption `restart` must be refused, and the final recovery must have all
+/// The call is interrupted by a panic, each time one step later: at a log line, or within a
+/// command. After each interruption `restart` must be refused, and the final call must have all
 /// five commands.
 #[test]
-fn interrupted_recovery_can_only_be_repeated() {
+fn interrupted_forced_cluster_can_only_be_repeated() {
     for place in PLACES {
         let mut cluster = survivor(place);
 
@@ -159,24 +167,24 @@ fn interrupted_recovery_can_only_be_repeated() {
         });
 
         for steps in 0.. {
-            assert!(steps < 1000, "the recovery never completes");
+            assert!(steps < 1000, "the call never completes");
             steps_left.set(steps);
             let step = step.clone();
-            let recover = || {
+            let force = || {
                 cluster.start(1, |storage, config, mut machine| {
                     // Interrupt only the uncommitted commands, which follow index 5. An earlier
-                    // index may belong to the restore of the machine. The recovery has not marked
+                    // index may belong to the restore of the machine. The call has not marked
                     // the store by then, so `restart` would still succeed.
                     machine.on_change = Box::new(move |index| {
                         if index > 5 {
                             step()
                         }
                     });
-                    Node::recover(storage, config, machine)
+                    force_new_cluster(storage, config, machine)
                 })
             };
-            if let Ok(recovered) = catch_unwind(AssertUnwindSafe(recover)) {
-                recovered.unwrap();
+            if let Ok(forced) = catch_unwind(AssertUnwindSafe(force)) {
+                forced.unwrap();
                 assert!(steps > 1);
                 break;
             }
