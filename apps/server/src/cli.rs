@@ -17,7 +17,6 @@ use crate::certs::{self, CertsArgs};
 use crate::instance::{Instance, Stopped};
 use crate::settings::config::{self, Config, LogFormat, Settings};
 use crate::settings::reload;
-use crate::start::Mode;
 use crate::{disk_stall, scrub};
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
@@ -162,11 +161,10 @@ pub async fn run_until(
     settings: Settings,
     stop: impl Future<Output = Stop> + Send,
 ) -> anyhow::Result<()> {
-    let settings = Arc::new(settings);
+    let mut settings = Arc::new(settings);
     let mut stop = pin!(stop);
-    let mut mode = Mode::AsConfigured;
 
-    while let Err(error) = run_once(&settings, mode, stop.as_mut()).await {
+    while let Err(error) = run_once(&settings, stop.as_mut()).await {
         let stopped = error.downcast::<Stopped>()?;
         if !stopped.is_removal() {
             return Err(stopped.into());
@@ -180,7 +178,11 @@ pub async fn run_until(
             break;
         }
         tracing::warn!("this node was removed, and continues as a new single-node cluster");
-        mode = Mode::Alone;
+
+        let status = stopped.status;
+        let config = &mut Arc::make_mut(&mut settings).config;
+        config.force_new_cluster = Some(format!("{}/{}", status.cluster, status.id));
+        config.id = Some(status.id);
     }
     Ok(())
 }
@@ -188,7 +190,6 @@ pub async fn run_until(
 /// Runs a node in one cluster. Returns [`Stopped`] only if `stop` has not completed.
 async fn run_once(
     settings: &Arc<Settings>,
-    mode: Mode,
     mut stop: Pin<&mut impl Future<Output = Stop>>,
 ) -> anyhow::Result<()> {
     let mut is_cancelled = false;
@@ -197,7 +198,7 @@ async fn run_once(
         tracing::info!("shutting down");
         is_cancelled = true;
     };
-    let started = Instance::start_as(settings, mode, cancelled).await;
+    let started = Instance::start_until(settings, cancelled).await;
     if is_cancelled {
         return Ok(());
     }

@@ -1,6 +1,7 @@
 //! Hexadecimal text.
 
 /// Formats bytes in hexadecimal.
+#[cfg(test)]
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -28,7 +28,7 @@ use crate::service::clock_comparison::ClockComparison;
 use crate::service::expiry;
 use crate::service::frontend::Frontend;
 use crate::settings::config::{Backend, Config, Settings};
-use crate::start::{self, Mode, warn_if_outgrown};
+use crate::start::{self, warn_if_outgrown};
 use crate::status::NodeStatus;
 use crate::telemetry::{disk_usage, metrics};
 use crate::{http, resp, scrub};
@@ -54,13 +54,12 @@ impl Instance {
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
     pub async fn start(settings: Settings) -> anyhow::Result<Self> {
-        Instance::start_as(&Arc::new(settings), Mode::AsConfigured, pending()).await
+        Instance::start_until(&Arc::new(settings), pending()).await
     }
 
     /// Starts the node. Stops waiting for other nodes or an operator when `cancelled` completes.
-    pub(crate) async fn start_as(
+    pub(crate) async fn start_until(
         settings: &Arc<Settings>,
-        mode: Mode,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
         check_directory(&settings.config)?;
@@ -79,7 +78,7 @@ impl Instance {
             ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
         });
 
-        match Member::start(settings, endpoint, mode, &slot, cancelled).await {
+        match Member::start(settings, endpoint, &slot, cancelled).await {
             Ok(member) => {
                 let settings = Arc::clone(settings);
                 let instance =
@@ -254,8 +253,6 @@ impl Listeners {
 
 /// The node as the other nodes reach it.
 struct Endpoint {
-    /// The id of `--id` or of the certificate.
-    id: Option<u64>,
     options: Options,
     /// Whether only this machine can reach the port. A proxy may forward to loopback.
     is_local: bool,
@@ -289,7 +286,6 @@ impl Endpoint {
             .listener(listener.into_std()?)
             .metadata(published(config, addresses)?.to_metadata());
         Ok(Endpoint {
-            id,
             options,
             is_local,
         })
@@ -324,7 +320,6 @@ impl Member {
     async fn start(
         settings: &Arc<Settings>,
         endpoint: Endpoint,
-        mode: Mode,
         slot: &http::NodeSlot,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
@@ -345,7 +340,7 @@ impl Member {
             .preprocessor(move |command| leader_clock.stamp(command));
 
         let raft_thread = RaftThread::start()?;
-        let opening = start::open(Arc::clone(settings), endpoint.id, machine, options, mode);
+        let opening = Node::start(settings.config.dir.join("store"), machine, options);
         let node = raft_thread.handle().spawn(opening).await??;
 
         let joining = async {

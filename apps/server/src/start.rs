@@ -3,20 +3,15 @@
 //! Invariants:
 //! 1. A node creates a cluster by itself only without seeds, if no other machine can reach it, and
 //!    if its directory has never had a member.
-//! 2. `--force-new-cluster` takes effect once, because the new cluster has another id.
-//! 3. Only a removed member continues alone. A replaced store is out of date, and stays down.
+//! 2. Only a removed member continues alone. A replaced store is out of date, and stays down.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::Context as _;
 use raft_rocks::internal::LOG_MEMTABLE_BYTES;
-use raft_rocks::{RaftMachineStorage, ScrubPolicy, StoreOptions};
-use raft_rocks_grpc::internal::{StoredMember, stored_member};
-use raft_rocks_grpc::{Error, ErrorKind, Node, Options, Phase};
-use tokio::task::spawn_blocking;
+use raft_rocks::{ScrubPolicy, StoreOptions};
+use raft_rocks_grpc::{Node, Options, Phase};
 
-use crate::hex::to_hex;
 use crate::http::NodeSlot;
 use crate::kv::{FAMILY, Machine};
 use crate::marker::Marker;
@@ -24,15 +19,6 @@ use crate::settings::config::{Backend, Config, Settings};
 
 /// The least number of ticks without a leader before an election.
 const ELECTION_TICKS: usize = 10;
-
-/// The cluster in which a store runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// The directory and the flags decide.
-    AsConfigured,
-    /// The node was removed, and forms a new cluster with its data.
-    Alone,
-}
 
 /// Translates the settings into the options of a node that the others reach at `address`.
 pub fn node_options(settings: &Settings, address: String, id: Option<u64>) -> Options {
@@ -54,6 +40,9 @@ pub fn node_options(settings: &Settings, address: String, id: Option<u64>) -> Op
     }
     if let Some(tls) = &settings.tls {
         options = options.tls(tls.clone());
+    }
+    if let Some(value) = &config.force_new_cluster {
+        options = options.force_new_cluster(value);
     }
     if config.insecure {
         options = options.insecure();
@@ -82,74 +71,6 @@ fn store_options(settings: &Settings) -> StoreOptions {
         store.memtable_bytes.get_or_insert(LOG_MEMTABLE_BYTES);
     }
     store
-}
-
-/// Opens the store and starts its node, without waiting for other nodes.
-pub async fn open(
-    settings: Arc<Settings>,
-    id: Option<u64>,
-    machine: Machine,
-    options: Options,
-    mode: Mode,
-) -> anyhow::Result<Node<Machine>> {
-    let dir = settings.config.dir.join("store");
-    if mode == Mode::Alone || is_forced(&settings, id).await? {
-        let recovered = Node::recover(dir, machine, options).await;
-        let backend = settings.config.backend.name();
-        return recovered
-            .with_context(|| format!("cannot form a new cluster with --backend {backend}"));
-    }
-
-    match Node::start(dir, machine, options).await {
-        Ok(node) => Ok(node),
-        Err(error) => Err(with_remedy(&settings, id, error).await),
-    }
-}
-
-/// Returns whether `--force-new-cluster` names the cluster of the store.
-async fn is_forced(settings: &Settings, id: Option<u64>) -> anyhow::Result<bool> {
-    let Some(former) = settings.config.force_new_cluster else {
-        return Ok(false);
-    };
-    let StoredMember { cluster, number } = read_member(settings).await?.context(
-        "--force-new-cluster: no node in the directory; restore the backup into it or correct --dir",
-    )?;
-    ensure!(
-        id.is_none_or(|id| id == number),
-        "the directory belongs to node {number}; correct --dir, --id or the certificate"
-    );
-
-    let is_forced = cluster == to_hex(&former);
-    if !is_forced {
-        tracing::info!("--force-new-cluster is ignored: the node belongs to cluster {cluster}");
-    }
-    Ok(is_forced)
-}
-
-/// Adds the flag for a recovery to the refusal of a store, such as a restored backup.
-async fn with_remedy(settings: &Settings, id: Option<u64>, error: Error) -> anyhow::Error {
-    if matches!(
-        error.kind(),
-        ErrorKind::InvalidInput | ErrorKind::Corruption
-    ) && let Ok(Some(StoredMember { cluster, number })) = read_member(settings).await
-        && id.is_none_or(|id| id == number)
-    {
-        return anyhow!(
-            "{error}; for a recovery, use --force-new-cluster {cluster} if no node of that cluster \
-             will ever run again"
-        );
-    }
-    error.into()
-}
-
-async fn read_member(settings: &Settings) -> anyhow::Result<Option<StoredMember>> {
-    let dir = settings.config.dir.join("store");
-    let options = store_options(settings);
-    let read = move || match RaftMachineStorage::open(dir, options) {
-        Err(e) if e.kind() == raft_rocks::ErrorKind::NotFound => Ok(None),
-        opened => Ok(stored_member(&opened?)?),
-    };
-    spawn_blocking(read).await?
 }
 
 /// Waits until the node is a member with a copy of the state, and shows its progress in `slot`.

@@ -421,7 +421,6 @@ fn invalid_options_exit_with_2() {
         &["--digest-entries", "1"],
         &["--on-corruption", "heal"],
         &["--replace"],
-        &["--force-new-cluster", "xy"],
         &["--config", nothing],
         &["--config", &unknown],
         &["--config", &broken],
@@ -474,7 +473,7 @@ fn failed_start_exits_with_1() {
         &["--http-listen", "0.0.0.0:10001"],
         &["--advertise", "10.0.0.1:7482"],
         &["--dir", "/dev/null/x"],
-        &["--force-new-cluster", "000102030405060708090a0b0c0d0e0f"],
+        &["--force-new-cluster", "xy"],
     ] {
         let mut command = program();
         let defaults = [
@@ -619,14 +618,9 @@ fn restored_backup_starts_new_cluster() {
 
     let dir = new.to_str().unwrap();
     let text = refused(&["--dir", dir]);
-    let cluster = text.split("--force-new-cluster ").nth(1).unwrap();
-    // The error names the id of the old cluster, in 32 hexadecimal digits.
-    let cluster = cluster.get(..32).unwrap().to_owned();
-    let force = ["--force-new-cluster", &cluster];
-
-    let nowhere = scratch.path().join("nowhere");
-    refused(&[&force[..], &["--dir", nowhere.to_str().unwrap()]].concat());
-    refused(&[&force[..], &["--dir", dir, "--id", "4"]].concat());
+    let (_, value) = text.split_once("force_new_cluster ").unwrap();
+    let force = ["--force-new-cluster", value.trim(), "--id", "1"];
+    refused(&[&force[..2], &["--dir", dir, "--id", "4"]].concat());
 
     let server = start(&new, &force);
     ask(&server, "GET k", "$1\r\nv\r\n");
@@ -636,7 +630,7 @@ fn restored_backup_starts_new_cluster() {
     // The flag has no effect at the next start.
     let server = start(&new, &force);
     assert!(
-        server.log().contains("--force-new-cluster is ignored"),
+        server.log().contains("force_new_cluster has no effect"),
         "{}",
         server.log()
     );
@@ -713,8 +707,8 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
 
     raft_rocks::RaftStore::restore(&backup, &store).unwrap();
     let text = refusal();
-    let (_, cluster) = text.split_once("--force-new-cluster ").unwrap();
-    count(&["--force-new-cluster", &cluster[..32]], ":2\r\n");
+    let (_, value) = text.split_once("force_new_cluster ").unwrap();
+    count(&["--force-new-cluster", value.trim(), "--id", "1"], ":2\r\n");
 
     fs::remove_dir_all(&store).unwrap();
     refusal();

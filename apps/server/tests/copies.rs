@@ -75,8 +75,8 @@ fn copies_and_originals_keep_their_own_writes() {
     drop(copies);
 
     let line = originals[0].wait_for_line("is already a member of cluster", 1);
-    let cluster = line.rsplit(' ').next().unwrap();
-    let mut copies = vec![staging.start(1, &["--force-new-cluster", cluster])];
+    let survivor = format!("{}/1", line.rsplit(' ').next().unwrap());
+    let mut copies = vec![staging.start(1, &["--force-new-cluster", &survivor])];
     for id in [2, 3] {
         std::fs::remove_dir_all(staging.dir.join(id.to_string())).unwrap();
         copies.push(staging.start(id, &[]));

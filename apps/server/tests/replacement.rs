@@ -189,11 +189,11 @@ fn replaced_node_forces_a_new_cluster_after_the_corruption_of_a_majority() {
     cluster.nodes[2].kill();
     cluster.restart(2);
     let line = cluster.nodes[2].wait_for_line("is already a member of cluster", 1);
-    let former = line.rsplit(' ').next().unwrap();
+    let survivor = format!("{}/3", line.rsplit(' ').next().unwrap());
     let dir = cluster.nodes[2].dir.clone();
     cluster.nodes.clear();
 
-    let mut forced = cluster.command(&["--id", "3", "--force-new-cluster", former]);
+    let mut forced = cluster.command(&["--id", "3", "--force-new-cluster", &survivor]);
     cluster.add_voter(Server::start(&mut forced, &dir));
     cluster.add_voter(cluster.join(4, &[""; 0]));
     cluster.nodes[1].until_reply("GET k", "$1\r\nv\r\n");

@@ -11,4 +11,4 @@ pub(crate) mod maintenance;
 mod probe;
 pub(crate) mod readiness;
 pub(crate) mod request;
-mod vacancy;
+pub(crate) mod vacancy;

@@ -89,5 +89,4 @@ pub mod internal {
     pub use crate::generated::peer;
     pub use crate::missing_entries::{FetchedEntries, SupplyError, fetch_entries};
     pub use crate::net::rate_limited_log::RateLimitedLog;
-    pub use crate::worker::start::{StoredMember, stored_member};
 }

@@ -16,7 +16,7 @@ use crate::options::Options;
 use crate::output::Machine;
 use crate::service::routes;
 use crate::shared::Shared;
-use crate::worker::{Mode, Worker};
+use crate::worker::Worker;
 
 /// A started node.
 ///
@@ -43,13 +43,12 @@ impl Lifecycle {
         dir: PathBuf,
         machine: impl Machine,
         options: Options,
-        mode: Mode,
     ) -> Result<Self> {
         let mut options = options.checked()?;
         let is_port_new = Address::parse(&options.address)?.port == 0;
         let listener = bind(&mut options).await?;
 
-        let opening = spawn_blocking(move || Worker::open(&dir, machine, options, mode));
+        let opening = spawn_blocking(move || Worker::open(&dir, machine, options));
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
         if is_port_new {

@@ -9,6 +9,7 @@ pub(crate) mod address_book;
 pub(crate) mod callers;
 pub(crate) mod plan;
 pub(crate) mod silence;
+pub(crate) mod survivor;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,6 @@ use crate::options::Options;
 use crate::output::Machine;
 use crate::shared::Shared;
 use crate::status::{Phase, Status};
-use crate::worker::Mode;
 
 /// The handle of a member of a cluster. Clones are cheap, and share the node.
 ///
@@ -47,37 +46,24 @@ pub struct Node<M> {
 /// # Starts
 impl<M: Machine> Node<M> {
     /// Starts the node in `dir`, which is created if it is missing. Pass a machine in its initial
-    /// state. The call waits for no other node.
+    /// state. The call waits for other nodes only if it [forces a new
+    /// cluster](Options::force_new_cluster).
     ///
     /// A directory with a node restarts it. An empty one joins the cluster of its
     /// [seeds](Options::seeds) or of an [invitation](Self::add), or waits for [`init`](Self::init).
     ///
     /// # Errors
+    /// A start can be repeated after any error or crash.
     /// - [`ErrorKind::InvalidInput`]: an option is invalid, or the directory belongs to another
-    ///   number or program, or is a restored backup.
+    ///   number or program, is a restored backup, or belongs to a cluster that another node is to
+    ///   replace by force.
+    /// - [`ErrorKind::AlreadyExists`]: this node is to force a new cluster, but a seed has a leader.
     /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
-    ///   and start again. Otherwise keep it, and repair or [`recover`](Self::recover) it.
+    ///   and start again. Otherwise keep it, and repair it or force a new cluster.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
     ///   or the machine has failed.
     pub async fn start(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
-        Lifecycle::start(dir.as_ref().into(), machine, options, Mode::Normal)
-            .await
-            .map(Node::new)
-    }
-
-    /// Starts a new cluster with the data in `dir`, and with this node as its only member. Call it
-    /// once, at an operator's command: after the loss of a majority, or on a copy or a backup.
-    ///
-    /// **Commands that this directory lacks are lost.** The new cluster has a new id, and refuses
-    /// the former members until they start with empty directories. If the node has stopped because
-    /// of its removal, the new cluster admits only [invited](Self::add) nodes, since this one may
-    /// still be a seed of its former cluster.
-    ///
-    /// # Errors
-    /// As [`start`](Self::start); [`ErrorKind::InvalidInput`] if the directory has no data. After
-    /// an error or a crash, repeat the call.
-    pub async fn recover(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
-        Lifecycle::start(dir.as_ref().into(), machine, options, Mode::Recover)
+        Lifecycle::start(dir.as_ref().into(), machine, options)
             .await
             .map(Node::new)
     }

@@ -10,6 +10,7 @@ use raft_rocks::StoreOptions;
 use raft_rocks::node::NodeConfig;
 
 use crate::error::{Error, Result};
+use crate::members::survivor::Survivor;
 use crate::members::table::check_metadata;
 use crate::net::address::Address;
 use crate::net::tls::{Party, Tls};
@@ -41,6 +42,7 @@ pub struct Options {
     pub(crate) tls: Option<Tls>,
     pub(crate) is_insecure: bool,
     pub(crate) stays_learner: bool,
+    force_new_cluster: Option<String>,
     pub(crate) metadata: Option<Vec<u8>>,
     pub(crate) tick: Duration,
     pub(crate) timeout: Duration,
@@ -66,6 +68,7 @@ impl Options {
             tls: None,
             is_insecure: false,
             stays_learner: false,
+            force_new_cluster: None,
             metadata: None,
             tick: Duration::from_millis(100),
             timeout: DEFAULT_TIMEOUT,
@@ -143,6 +146,30 @@ impl Options {
         self
     }
 
+    /// Replaces a lost cluster by a new one, whose first member has the data of one directory.
+    /// **Commands that this directory lacks are lost.**
+    ///
+    /// The value is `CLUSTER/NUMBER`: the [id of the former cluster](crate::Status::cluster), and
+    /// the [number](Self::number) of the surviving node. A start that needs the option prints its
+    /// value. All nodes may get the option, and may keep it:
+    ///
+    /// | directory | result |
+    /// |---|---|
+    /// | of `CLUSTER`, started as `NUMBER` | The node forms the new cluster. The directory can also be a copy or a restored backup of any member, or the store of a bare `DurableNode` whose cluster has this name. |
+    /// | of `CLUSTER`, started as another number | The start fails. The node joins once its directory is empty. |
+    /// | empty, or of another cluster | The option has no effect. |
+    ///
+    /// The survivor first asks its seeds, and fails to start while one of them knows a leader of any
+    /// cluster. It skips this check if it was removed from `CLUSTER`. Its new cluster then admits
+    /// only [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
+    ///
+    /// The log continues at the number of microseconds since 1970. With a correct clock, an index
+    /// is thus never used twice, even if the same backup is restored again.
+    pub fn force_new_cluster(mut self, cluster_and_number: impl Into<String>) -> Self {
+        self.force_new_cluster = Some(cluster_and_number.into());
+        self
+    }
+
     /// Publishes up to 1 KiB in the status of all members, such as an address for clients. By
     /// default, the node keeps the bytes that it has published before.
     pub fn metadata(mut self, metadata: impl Into<Vec<u8>>) -> Self {
@@ -196,6 +223,12 @@ impl Options {
         self.tick.saturating_mul(ticks).min(TIMEOUT_MAX)
     }
 
+    /// Returns the parsed value of `force_new_cluster`.
+    pub(crate) fn survivor(&self) -> Result<Option<Survivor>> {
+        let value = self.force_new_cluster.as_deref();
+        value.map(Survivor::parse).transpose()
+    }
+
     /// Returns the time without a response after which the node replaces a connection.
     pub(crate) fn silence_timeout(&self) -> Duration {
         (SILENT_ELECTIONS * self.election_timeout()).max(SILENCE_TIMEOUT_MIN)
@@ -204,6 +237,7 @@ impl Options {
     /// Refuses invalid options, and takes the number from the certificate.
     pub(crate) fn checked(mut self) -> Result<Self> {
         self.number = self.checked_number()?;
+        self.survivor()?;
 
         for address in self.seeds.iter().chain(&self.listen) {
             self.check_address(address)?;

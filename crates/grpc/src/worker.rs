@@ -26,36 +26,24 @@ use crate::options::Options;
 use crate::output::Machine;
 use crate::shared::Shared;
 
-/// The two ways in which an application can start a node.
-#[derive(Clone, Copy)]
-pub(crate) enum Mode {
-    Normal,
-    Recover,
-}
-
 pub(crate) struct Worker<M: Machine> {
     pub shared: Arc<Shared>,
     opened: Opened<M>,
 }
 
 impl<M: Machine> Worker<M> {
-    /// Opens the store, and restarts or recovers its node. A node that is empty, or whose new
-    /// address needs a confirmation, starts later in `run`. Blocks on the disk.
-    pub(crate) fn open(dir: &Path, machine: M, options: Options, mode: Mode) -> Result<Self> {
+    /// Opens the store, and restarts its node or forces a new cluster. A node that is empty, or
+    /// whose new address needs a confirmation, starts later in `run`. Blocks on the disk.
+    pub(crate) fn open(dir: &Path, machine: M, options: Options) -> Result<Self> {
         let store_options = store_options(&options, &machine);
 
         // A missing store can be created safely, because it gets a new Raft id.
-        let storage = match mode {
-            Mode::Normal => RaftMachineStorage::open_or_create(dir, store_options),
-            Mode::Recover => RaftMachineStorage::open(dir, store_options),
-        };
-        let storage = storage.map_err(|error| with_corruption_advice(error.into()))?;
+        let storage = RaftMachineStorage::open_or_create(dir, store_options)
+            .map_err(|error| with_corruption_advice(error.into(), None))?;
         let shared = Arc::new(Shared::new(options, &storage)?);
 
-        let opened = match mode {
-            Mode::Normal => start::resume(&shared, machine).map_err(with_corruption_advice)?,
-            Mode::Recover => Opened::Running(start::recover(&shared, machine)?),
-        };
+        let opened = start::resume(&shared, machine)
+            .map_err(|error| with_corruption_advice(error, Some(&shared)))?;
         Ok(Worker { shared, opened })
     }
 
@@ -76,11 +64,11 @@ impl<M: Machine> Worker<M> {
                 "the node's thread has panicked: {text}"
             )))
         });
-        shared.stop(exit_result.map_err(with_restart_advice));
+        shared.stop(exit_result.map_err(|error| with_restart_advice(error, &shared)));
 
         if let Some(Err(cause)) = shared.mailbox.exit_result()
             && matches!(cause.kind(), ErrorKind::Removed | ErrorKind::Replaced)
-            && let Err(error) = start::record_removal(&shared)
+            && let Err(error) = start::record_removal(&shared, cause.kind())
         {
             log::error!("cannot record the removal of this node: {error}");
         }
@@ -154,17 +142,17 @@ fn close_store(shared: &Shared) -> Result<()> {
 }
 
 /// Adds the remedy to an error that reports corruption, and returns other errors unchanged.
-fn with_corruption_advice(error: Error) -> Error {
+fn with_corruption_advice(error: Error, shared: Option<&Shared>) -> Error {
     if error.kind() != ErrorKind::Corruption {
         return error;
     }
-    error.with_advice(start::REMEDY)
+    error.with_advice(&start::remedy(shared))
 }
 
 /// Says how a node that has stopped by itself can run again.
-fn with_restart_advice(error: Error) -> Error {
+fn with_restart_advice(error: Error, shared: &Shared) -> Error {
     if error.kind() == ErrorKind::Corruption {
-        return with_corruption_advice(error);
+        return with_corruption_advice(error, Some(shared));
     }
     error.with_advice("keep the directory, from which the node can restart once the cause is gone")
 }

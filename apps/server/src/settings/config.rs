@@ -17,7 +17,6 @@ use raft_rocks::{FsyncPolicy, StoreOptions};
 use raft_rocks_grpc::Tls;
 use tracing::level_filters::LevelFilter;
 
-use crate::hex::from_hex;
 use crate::settings::client_tls::ClientTls;
 use crate::settings::tokens::Tokens;
 
@@ -152,10 +151,10 @@ pub struct Config {
     /// Continue as a new single-node cluster if the node was removed from its cluster
     #[arg(long)]
     pub alone_when_removed: bool,
-    /// Start a new single-node cluster with this node's data, in place of the cluster with this
-    /// id. No node of that cluster may run again. Ignored by nodes of other clusters
-    #[arg(long, value_name = "CLUSTER", value_parser = parse_cluster_id)]
-    pub force_new_cluster: Option<[u8; 16]>,
+    /// Replace the lost cluster with this id by a new one, which has the data of the node with this
+    /// --id. Ignored by empty nodes and by nodes of other clusters
+    #[arg(long, value_name = "CLUSTER/ID")]
+    pub force_new_cluster: Option<String>,
     /// When an acknowledged write survives a power failure
     #[arg(long, default_value = "high")]
     pub durability: Durability,
@@ -504,8 +503,4 @@ impl Settings {
             None => "http",
         }
     }
-}
-
-fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {
-    from_hex(text).ok_or("a cluster id has 32 hexadecimal digits; raft-rocks-ctl status shows it")
 }

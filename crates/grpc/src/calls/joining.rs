@@ -199,8 +199,9 @@ fn find_cluster(answers: &[Probed]) -> Result<Option<FoundCluster>> {
             leader,
         })),
         None => Err(Error::unavailable(format!(
-            "the cluster of {} has no leader; start a majority of its voters, or recover it",
-            first.address
+            "the cluster of {} has no leader; start a majority of its voters; if they are lost for \
+             good, restart the most recent survivor with the option force_new_cluster {:.32}/NUMBER",
+            first.address, first.cluster
         ))),
     }
 }

@@ -1,16 +1,22 @@
-//! The evidence that no cluster exists, which an empty node needs before it creates one.
+//! The evidence that a node needs before it creates a cluster.
 //!
-//! A node that has lost its volume looks the same as a new one, and so may its seeds. The evidence
-//! therefore has three parts:
+//! A forced cluster needs only that no seed knows a leader, because its operator has named the lost
+//! cluster, and the lost nodes cannot answer.
+//!
+//! `init` needs more. A node that has lost its volume looks the same as a new one, and so may its
+//! seeds. The evidence that no cluster exists therefore has three parts:
 //! 1. Each address of each seed has answered that it has no cluster.
 //! 2. Each answer comes from the node that belongs at that address. A load balancer could send all
 //!    probes to empty nodes, or to the prober itself.
 //! 3. No member of any cluster has [called](crate::members::callers) this node or one of its seeds
 //!    for [`QUIET_TICKS`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::probe::{Probed, resolve};
+use tokio::time::{Instant, sleep};
+
+use super::probe::{Probed, probe_seeds, resolve};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{ProbeResponse, Quiet};
 use crate::options::Options;
@@ -19,6 +25,40 @@ use crate::shared::{Shared, already_in_cluster};
 /// Gives a member time to notice that its connection to the lost store has failed, which can take
 /// two default election timeouts if the store's machine has vanished.
 const QUIET_TICKS: u32 = 40;
+
+/// The election timeouts that running nodes get to elect a leader, before a cluster is forced.
+const AWAITED_ELECTIONS: u32 = 3;
+
+/// Fails if the node at one of `addresses` knows a leader. If some have a cluster but no leader,
+/// they may be within an election, so the call keeps asking them for a while.
+pub(crate) async fn check_no_leader(shared: &Arc<Shared>, addresses: &[String]) -> Result<()> {
+    let options = &shared.options;
+    let deadline = Instant::now() + AWAITED_ELECTIONS * options.election_timeout();
+
+    loop {
+        let mut may_elect = false;
+        for probed in probe_seeds(shared, addresses).await {
+            let Ok(response) = probed.response else {
+                continue;
+            };
+            if let Some(leader) = response.leader {
+                let text = format!(
+                    "cannot force a new cluster: {} knows that node {} at {} leads cluster {:.32}; \
+                     if that cluster is to stay, remove the option force_new_cluster; otherwise \
+                     stop its nodes, or remove them from the seeds",
+                    probed.address, leader.number, leader.address, response.cluster
+                );
+                return Err(Error::new(ErrorKind::AlreadyExists, text));
+            }
+            may_elect |= !response.cluster.is_empty();
+        }
+
+        if !may_elect || Instant::now() >= deadline {
+            return Ok(());
+        }
+        sleep(options.tick).await;
+    }
+}
 
 /// Fails unless the answers of the seeds show that no cluster exists.
 ///

@@ -1,4 +1,4 @@
-//! The starts of a node: a restart, a move, a new cluster, a join and a recovery.
+//! The starts of a node: a restart, a move, a new cluster, a join and a forced cluster.
 //!
 //! Invariants:
 //! 1. The node's [`LocalRecord`] is durable before its first start. The record's name contains the
@@ -6,26 +6,30 @@
 //! 2. A node runs only at the address in its record. A copy of its store at another address thus
 //!    sends nothing, not even while it would replay its log.
 //! 3. A node keeps its cluster's id at a new address only after a confirmation.
+//! 4. The option `force_new_cluster` takes effect on one node and once, because it names a number,
+//!    and a cluster whose id the forced one does not have.
 
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use prost::Message as _;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
-use crate::error::{Error, Result};
+use crate::calls::vacancy::check_no_leader;
+use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
 use crate::mailbox::Start;
+use crate::members::survivor::Survivor;
 use crate::output::Machine;
 use crate::shared::{Identity, Shared, View, random_id};
 use crate::status::Phase;
 
-pub(super) const REMEDY: &str = "if the other members have a leader, move the directory aside and \
-    start again; otherwise keep it, and repair or recover it";
-
 /// The name of the metadata record is this prefix and the cluster's id.
 const RECORD_PREFIX: &str = "grpc/";
+/// The value of the record of a removal, if another store has taken the node's number.
+const REPLACED: &[u8] = b"replaced";
 
 pub(super) enum Opened<M: Machine> {
     /// The store is empty or has moved.
@@ -40,43 +44,50 @@ struct Membership {
     table: MemberTable,
 }
 
-/// The member to which a store belongs.
-#[cfg(feature = "internal")]
-#[derive(Debug)]
-pub struct StoredMember {
-    /// The id of its cluster.
-    pub cluster: String,
-    /// Its number.
-    pub number: u64,
-}
-
-/// Returns the member of a store without starting it. A restored backup names its original.
-#[cfg(feature = "internal")]
-pub fn stored_member(storage: &RaftMachineStorage) -> Result<Option<StoredMember>> {
-    Ok(Membership::load(storage)?.map(|membership| StoredMember {
-        cluster: membership.cluster,
-        number: membership.contact.number,
-    }))
-}
-
 /// Restarts the node of the store. Returns `Waiting` if the store is empty, or if the node has a
 /// new address, because the store may then be a copy. A sole member with a new address does not
-/// wait, but forms a new cluster from its data.
+/// wait, but forms a new cluster from its data. So does the survivor of `force_new_cluster`.
 ///
 /// Fails if the store belongs to another number or program, or may have lost votes.
 pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Opened<M>> {
     let storage = shared.storage()?;
-    let Some(membership) = Membership::load(&storage)? else {
-        check_is_unused(&storage)?;
+    let membership = Membership::load(&storage)?;
+
+    if let Some(survivor) = shared.options.survivor()?
+        && let Some(stored) = stored_node(&storage)?
+    {
+        if stored.cluster == survivor.former_cluster {
+            check_may_force(shared, &survivor, membership.as_ref())?;
+            return force_new_cluster(shared, machine, membership).map(Opened::Running);
+        }
+        log::info!("force_new_cluster has no effect: the store belongs to another cluster");
+    }
+
+    let Some(membership) = membership else {
+        check_is_unused(shared, &storage)?;
         return Ok(Opened::Waiting(machine));
     };
-
     let Contact {
         id,
         number,
         address,
         ..
     } = &membership.contact;
+
+    // A backup, and a repair that loses data, give a store a new id.
+    if membership
+        .table
+        .row(*id)
+        .is_some_and(|row| row.store_id != shared.store_id)
+    {
+        return Err(Error::invalid(format!(
+            "the store is a restored backup, or was repaired with a loss, and can lack votes; if \
+             the other members have a leader, move the directory aside and start again; if the \
+             cluster is lost, {}",
+            membership.as_survivor(shared).advice()
+        )));
+    }
+
     if let Some(expected) = shared.options.number
         && expected != *number
     {
@@ -86,34 +97,22 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         )));
     }
 
-    // A backup, and a repair that loses data, give a store a new id.
-    if membership
-        .table
-        .row(*id)
-        .is_some_and(|row| row.store_id != shared.store_id)
-    {
-        return Err(Error::invalid(format!(
-            "the store is a restored backup, or was repaired with a loss, and can lack votes; \
-             {REMEDY}"
-        )));
-    }
-
     if *address == shared.options.address {
         return membership.restart(shared, machine).map(Opened::Running);
     }
 
-    // The only member has all commands, so a recovery loses none. It may still be a copy, whose
-    // original has gained members since. The new id of the cluster keeps the two apart.
-    let is_sole_member = membership.table.rows.iter().all(|row| row.id == *id);
-    if is_sole_member {
-        return recover(shared, machine).map(Opened::Running);
+    // The only member has all commands, so a forced cluster loses none. It may still be a copy,
+    // whose original has gained members since. The new id of the cluster keeps the two apart.
+    if membership.is_sole_member() {
+        return force_new_cluster(shared, machine, Some(membership)).map(Opened::Running);
     }
 
     log::warn!(
         "node {number} of cluster {} last ran at {address}, so this directory may be a copy; if \
-         the original is gone, confirm the move at {}; to form a separate cluster, use recover",
+         the original is gone, confirm the move at {}; to form a separate cluster, {}",
         membership.cluster,
-        shared.options.address
+        shared.options.address,
+        membership.as_survivor(shared).advice()
     );
     shared.publish(View {
         phase: Phase::Moved,
@@ -158,30 +157,114 @@ pub(super) fn begin<M: Machine>(
     }
 }
 
-/// Records that the cluster has removed this node, for a later [`recover`].
-pub(super) fn record_removal(shared: &Shared) -> Result<()> {
+/// Records that the cluster has removed or replaced this node, for a later forced cluster.
+pub(super) fn record_removal(shared: &Shared, kind: ErrorKind) -> Result<()> {
     let Some(identity) = shared.identity.get() else {
         return Ok(());
+    };
+    let value = match kind {
+        ErrorKind::Replaced => REPLACED,
+        _ => &[],
     };
 
     let storage = shared.storage()?;
     let batch = storage
         .batch()
-        .put_metadata(removal_name(&identity.cluster), []);
+        .put_metadata(removal_name(&identity.cluster), value);
     Ok(batch.must_sync().write()?)
+}
+
+/// Returns the remedy for a store that cannot run in its cluster. It has the value of
+/// `force_new_cluster`, unless the store is unreadable.
+pub(super) fn remedy(shared: Option<&Shared>) -> String {
+    let mut remedy = "if the other members have a leader, move the directory aside and start \
+                      again; otherwise keep it, and repair it"
+        .to_owned();
+
+    if let Some(survivor) = shared.and_then(stored_survivor) {
+        remedy += &format!(", or {}", survivor.advice());
+    }
+    remedy
+}
+
+/// Returns the value of `force_new_cluster` for this store, if it has a readable node.
+fn stored_survivor(shared: &Shared) -> Option<Survivor> {
+    let storage = shared.storage().ok()?;
+    if let Some(membership) = Membership::load(&storage).ok()? {
+        return Some(membership.as_survivor(shared));
+    }
+
+    Some(Survivor {
+        former_cluster: stored_node(&storage).ok()??.cluster,
+        number: shared.options.number.unwrap_or(1),
+    })
+}
+
+/// Fails unless this node is the survivor, and its seeds have no leader. `former` is `None` in the
+/// store of a bare `DurableNode`. Blocks on the network.
+fn check_may_force(
+    shared: &Arc<Shared>,
+    survivor: &Survivor,
+    former: Option<&Membership>,
+) -> Result<()> {
+    let options = &shared.options;
+    let has_moved = former.is_none_or(|former| former.contact.address != options.address);
+
+    // All nodes may have got the same backup, so its number counts only at its own address.
+    let number = match (options.number, former) {
+        (Some(number), _) => number,
+        (None, Some(former)) if !has_moved => former.contact.number,
+        (None, _) => {
+            return Err(Error::invalid(format!(
+                "force_new_cluster names node {}, but this node has no number, and its store has \
+                 not run at {}; give each node its number",
+                survivor.number, options.address
+            )));
+        }
+    };
+    if number != survivor.number {
+        return Err(Error::invalid(format!(
+            "node {number} has a store of cluster {}, which the option force_new_cluster replaces \
+             by that of node {}; once that node runs, move this directory aside and start again; \
+             to keep the former cluster, remove the option from all nodes",
+            survivor.former_cluster, survivor.number
+        )));
+    }
+
+    let mut addresses = options.seeds.clone();
+    if let Some(former) = former {
+        // These stores may form a cluster next to their former one.
+        let removal = shared.storage()?.metadata(removal_name(&former.cluster))?;
+        let was_removed = removal.is_some_and(|value| value != REPLACED);
+        if was_removed || (has_moved && former.is_sole_member()) {
+            return Ok(());
+        }
+
+        // The seeds may omit members. A copy asks none, because it may run next to its original.
+        if !has_moved {
+            addresses.extend(former.table.members().map(|row| row.address.clone()));
+        }
+    }
+
+    addresses.sort();
+    addresses.dedup();
+    shared.runtime.block_on(check_no_leader(shared, &addresses))
 }
 
 /// Forms a new cluster from the store's data, with this node as its only member. The new cluster
 /// inherits the retired numbers, so it keeps refusing the certificates of removed members.
-pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Box<EventLoop<M>>> {
+fn force_new_cluster<M: Machine>(
+    shared: &Arc<Shared>,
+    machine: M,
+    former: Option<Membership>,
+) -> Result<Box<EventLoop<M>>> {
     let storage = shared.storage()?;
-    let former = Membership::load(&storage)?;
     let former_number = former.as_ref().map(|former| former.contact.number);
     let number = shared.options.number.or(former_number).unwrap_or(1);
 
-    // Keep the node's published metadata, unless the options have new ones.
+    // Keep the metadata that this number has published, unless the options have new ones.
     if let Some(former) = &former
-        && let Some(row) = former.table.row(former.contact.id)
+        && let Some(row) = former.table.rows.iter().rfind(|row| row.number == number)
     {
         shared.metadata.lock().get_or_insert(row.metadata.clone());
     }
@@ -202,12 +285,31 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
     membership.store(&storage)?;
 
     let config = membership.initial_config(shared);
-    let node = DurableNode::force_new_cluster(storage, config, machine, 0)?;
+    let min_index = index_by_clock(shared, &storage);
+    let node = DurableNode::force_new_cluster(storage, config, machine, min_index)?;
     membership.into_event_loop(shared, node)
 }
 
+/// Returns the microseconds since 1970. No cluster appends an entry per microsecond, so this index
+/// is above those of all earlier clusters, including the ones that the store knows nothing of.
+fn index_by_clock(shared: &Shared, storage: &RaftMachineStorage) -> u64 {
+    let clock = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let index = clock.as_micros() as u64;
+
+    let last_index = storage.log_range().end - 1;
+    if last_index >= index {
+        log::warn!(
+            "the log of the node at {} ends at {last_index}, but the clock shows only {index} \
+             microseconds since 1970; the new cluster can repeat indexes of the former one; check \
+             the clock",
+            shared.options.address
+        );
+    }
+    index
+}
+
 /// Refuses the store of another program at once, before a join adds a member that cannot start.
-fn check_is_unused(storage: &RaftMachineStorage) -> Result<()> {
+fn check_is_unused(shared: &Shared, storage: &RaftMachineStorage) -> Result<()> {
     let records = storage.metadata_with_prefix("")?;
     let has_other_records = records
         .iter()
@@ -218,14 +320,18 @@ fn check_is_unused(storage: &RaftMachineStorage) -> Result<()> {
         .groups()?
         .iter()
         .any(|group| *group != storage.group_id());
-
-    if has_other_records || has_log || has_other_groups {
-        return Err(Error::invalid(
-            "the directory has a store that raft-rocks-grpc has not created; pass an empty \
-             directory, or form a cluster from the store of a DurableNode with Node::recover",
-        ));
+    if !has_other_records && !has_log && !has_other_groups {
+        return Ok(());
     }
-    Ok(())
+
+    let error = Error::invalid(
+        "the directory has a store that raft-rocks-grpc has not created; pass an empty directory",
+    );
+    let Some(survivor) = stored_survivor(shared) else {
+        return Err(error);
+    };
+    let advice = format!("to form a cluster from its data, {}", survivor.advice());
+    Err(error.with_advice(&advice))
 }
 
 impl Membership {
@@ -267,9 +373,8 @@ impl Membership {
             return Ok(None);
         };
         let record = LocalRecord::decode(record.as_slice()).map_err(|error| {
-            Error::failed(format!(
-                "cannot decode the node's record: {error}; {REMEDY}"
-            ))
+            Error::failed(format!("cannot decode the node's record: {error}"))
+                .with_advice(&remedy(None))
         })?;
 
         // The record's table serves only until the node has stored a replicated one.
@@ -279,6 +384,18 @@ impl Membership {
             membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
         }
         Ok(Some(membership))
+    }
+
+    fn is_sole_member(&self) -> bool {
+        self.table.rows.iter().all(|row| row.id == self.contact.id)
+    }
+
+    /// Returns the value of `force_new_cluster` with which this node replaces its cluster.
+    fn as_survivor(&self, shared: &Shared) -> Survivor {
+        Survivor {
+            former_cluster: self.cluster.clone(),
+            number: shared.options.number.unwrap_or(self.contact.number),
+        }
     }
 
     /// Writes and syncs the node's `LocalRecord`.

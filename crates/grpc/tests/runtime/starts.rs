@@ -131,7 +131,7 @@ async fn joiner_announces_the_port_that_the_system_has_chosen() {
 }
 
 /// Regression: nodes that were each tried alone ran as three clusters with a common list, and
-/// nothing said so. They cannot stop, because a recovered node looks the same.
+/// nothing said so. They cannot stop, because a forced cluster looks the same.
 #[tokio::test]
 async fn clusters_of_one_with_common_seeds_report_each_other() {
     let mut cluster: Cluster = Cluster::new(3);

@@ -1,0 +1,368 @@
+//! Directories that cannot restart, and forced clusters.
+
+use std::fs;
+
+use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
+use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Phase, Result};
+use raft_rocks_testkit::{small_files, until_blocking};
+
+use crate::cluster::{Cluster, wait_for};
+use crate::logging::warning;
+use crate::machine::{COUNTS, Counter, count};
+use crate::operator::{REMEDY, copy_dir, has, wait_until_ready, write};
+use crate::steady::{assert_fails, steady, without_elections};
+
+/// Returns the options that let the node `survivor` replace the cluster `former`.
+fn forcing(cluster: &Cluster, number: u64, former: &str, survivor: u64) -> Options {
+    let value = format!("{former}/{survivor}");
+    cluster.options(number).force_new_cluster(value)
+}
+
+async fn force(cluster: &mut Cluster, number: u64, former: &str) -> Node<Counter> {
+    let options = forcing(cluster, number, former, number);
+    let node = cluster.start_with(number, options).await;
+    assert_eq!(node.status().voters(), [number]);
+    assert_ne!(id_of(&node), former);
+    node
+}
+
+async fn attempt(cluster: &Cluster, number: u64, options: Options) -> Result<Node<Counter>> {
+    Node::start(cluster.dir(number), Counter, options).await
+}
+
+fn id_of(node: &Node<Counter>) -> String {
+    node.status().cluster.unwrap()
+}
+
+fn last_index(node: &Node<Counter>) -> u64 {
+    node.status().raft.unwrap().last_index
+}
+
+async fn stop_all(cluster: &mut Cluster) {
+    for number in Vec::from_iter(cluster.nodes.keys().copied()) {
+        cluster.stop(number).await;
+    }
+}
+
+/// Backs up node 1 of a cluster of `size` after the command "x", and deletes all directories.
+/// Returns the id of that cluster.
+async fn lose_all_but_a_backup(size: usize) -> (Cluster, String) {
+    let mut cluster = steady(size).formed().await;
+    let node = cluster.node(1);
+    let former = id_of(node);
+    write(node, "x").await;
+    node.store().unwrap().backup(cluster.dir(9)).unwrap();
+
+    for number in 1..=size as u64 {
+        cluster.wipe(number).await;
+    }
+    (cluster, former)
+}
+
+fn restore(cluster: &Cluster, number: u64) {
+    RaftStore::restore(cluster.dir(9), cluster.dir(number)).unwrap();
+}
+
+fn open_storage(cluster: &Cluster) -> RaftMachineStorage {
+    let mut options = small_files();
+    options.column_families.push(COUNTS.into());
+    RaftMachineStorage::open_or_create(cluster.dir(1), options).unwrap()
+}
+
+fn apply_and_close(mut node: DurableNode<Counter>, command: &str) {
+    until_blocking("the lead", || {
+        node.handle_readies(drop).unwrap();
+        node.leading_term()
+    });
+    node.propose(command.as_bytes().to_vec()).unwrap();
+    until_blocking("the outcome", || node.handle_readies(drop).unwrap().pop());
+
+    let store = node.storage().store().clone();
+    drop(node);
+    store.close().unwrap();
+}
+
+#[tokio::test]
+async fn forced_cluster_admits_former_members_only_empty_and_not_if_removed() {
+    let mut cluster = steady(4).formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.wipe(4).await;
+    cluster.node(2).remove(4).await.unwrap();
+    write(cluster.node(1), "x").await;
+    assert!(has(cluster.node(2), "x").await);
+    stop_all(&mut cluster).await;
+
+    cluster.customize = |options| options;
+    force(&mut cluster, 2, &former).await;
+    cluster.start(3).await;
+    warning(&cluster.addresses[&2], "belongs to another cluster").await;
+
+    cluster.wipe(3).await;
+    assert!(has(&cluster.start(3).await, "x").await);
+    cluster.start(4).await;
+    cluster.wait_for_removal(4).await;
+
+    cluster.stop(2).await;
+    cluster.start(2).await;
+    cluster.wait_for_voters(&[2, 3]).await;
+}
+
+#[tokio::test]
+async fn replacement_of_a_sole_voter_is_told_to_force_a_cluster_on_the_learner() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    let former = id_of(cluster.node(1));
+    write(cluster.node(1), "x").await;
+    assert!(has(&cluster.join_as_learner(2).await, "x").await);
+    cluster.wipe(1).await;
+    wait_for(cluster.node(2), |status| status.leader.is_none()).await;
+
+    cluster.seeds.push(cluster.addresses[&2].clone());
+    let node = cluster.start(1).await;
+    let advice = format!("force_new_cluster {former}/");
+    warning(&cluster.addresses[&1], &advice).await;
+    assert_eq!(node.status().phase, Phase::Empty);
+
+    cluster.stop(2).await;
+    force(&mut cluster, 2, &former).await;
+    assert!(has(&node, "x").await);
+}
+
+/// Regression: each node with the forgotten flag formed a writable cluster at its next restart.
+#[tokio::test]
+async fn all_nodes_can_get_and_keep_the_option() {
+    let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
+    let former = id_of(cluster.node(1));
+    write(cluster.node(2), "x").await;
+    assert!(has(cluster.node(2), "x").await);
+    stop_all(&mut cluster).await;
+
+    let refused = attempt(&cluster, 1, forcing(&cluster, 1, &former, 2)).await;
+    assert_fails(refused, ErrorKind::InvalidInput, "by that of node 2");
+    let forced = id_of(&force(&mut cluster, 2, &former).await);
+
+    for number in [1, 3] {
+        fs::remove_dir_all(cluster.dir(number)).unwrap();
+        let options = forcing(&cluster, number, &former, 2);
+        wait_until_ready(&cluster.start_with(number, options).await).await;
+    }
+
+    // A restart of each node, and the loss of the survivor's volume.
+    for (number, is_wiped) in [(1, false), (2, false), (3, false), (2, true)] {
+        cluster.stop(number).await;
+        if is_wiped {
+            fs::remove_dir_all(cluster.dir(number)).unwrap();
+        }
+
+        let options = forcing(&cluster, number, &former, 2);
+        let node = cluster.start_with(number, options).await;
+        wait_until_ready(&node).await;
+        assert_eq!(id_of(&node), forced);
+        assert!(has(&node, "x").await);
+    }
+}
+
+/// The others have just restarted, and know no leader at the first probe.
+#[tokio::test]
+async fn survivor_refuses_while_the_others_can_elect_a_leader() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let former = id_of(cluster.node(1));
+    stop_all(&mut cluster).await;
+
+    cluster.start(2).await;
+    cluster.start(3).await;
+    let patient = without_elections(forcing(&cluster, 1, &former, 1));
+    for options in [patient.clone(), patient.seeds([""; 0])] {
+        let refused = attempt(&cluster, 1, options).await;
+        assert_fails(refused, ErrorKind::AlreadyExists, "remove the option");
+    }
+
+    let node = cluster.start(1).await;
+    wait_until_ready(&node).await;
+    assert_eq!(id_of(&node), former);
+}
+
+#[tokio::test]
+async fn survivor_proceeds_next_to_a_minority_without_a_leader() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let former = id_of(cluster.node(1));
+    stop_all(&mut cluster).await;
+
+    cluster.start(3).await;
+    write(&force(&mut cluster, 2, &former).await, "x").await;
+}
+
+#[tokio::test]
+async fn backup_of_any_member_names_the_option_and_serves_only_the_survivor() {
+    let (mut cluster, former) = lose_all_but_a_backup(2).await;
+    for number in [1, 2] {
+        restore(&cluster, number);
+        let refused = cluster.attempt_start(number).await;
+        let value = format!("force_new_cluster {former}/{number}");
+        assert_fails(refused, ErrorKind::InvalidInput, &value);
+    }
+
+    let other = attempt(&cluster, 1, forcing(&cluster, 1, &former, 2)).await;
+    assert_fails(other, ErrorKind::InvalidInput, "by that of node 2");
+
+    let value = format!("{former}/1");
+    let nameless = attempt(&cluster, 2, cluster.bare_options(2).force_new_cluster(value)).await;
+    assert_fails(nameless, ErrorKind::InvalidInput, "give each node its number");
+
+    assert!(has(&force(&mut cluster, 2, &former).await, "x").await);
+}
+
+#[tokio::test]
+async fn second_restore_refuses_while_the_first_one_leads() {
+    let (mut cluster, former) = lose_all_but_a_backup(2).await;
+    restore(&cluster, 1);
+    restore(&cluster, 2);
+    write(&force(&mut cluster, 1, &former).await, "y").await;
+
+    let refused = attempt(&cluster, 2, forcing(&cluster, 2, &former, 2)).await;
+    assert_fails(refused, ErrorKind::AlreadyExists, "node 1 at");
+}
+
+/// Regression: after a restore, 48 of 50 indexes served as fencing tokens for a second time.
+#[tokio::test]
+async fn each_restore_of_a_backup_continues_above_all_earlier_indexes() {
+    let (mut cluster, former) = lose_all_but_a_backup(1).await;
+    let mut used_index = 1_000_000;
+
+    for _ in 0..2 {
+        restore(&cluster, 1);
+        let node = force(&mut cluster, 1, &former).await;
+        assert!(node.status().raft.unwrap().first_index > used_index);
+
+        assert_eq!(node.propose("x").await.unwrap(), 2);
+        used_index = last_index(&node);
+        cluster.wipe(1).await;
+    }
+}
+
+#[tokio::test]
+async fn log_beyond_the_clock_continues_with_a_warning() {
+    const FUTURE_INDEX: u64 = 1 << 60;
+
+    let mut cluster: Cluster = Cluster::new(1);
+    let config = |name| NodeConfig::new(name, 1);
+    let first = DurableNode::bootstrap(open_storage(&cluster), config("a"), Counter, &[1]);
+    apply_and_close(first.unwrap(), "x");
+    let second =
+        DurableNode::force_new_cluster(open_storage(&cluster), config("b"), Counter, FUTURE_INDEX);
+    apply_and_close(second.unwrap(), "x");
+
+    assert!(last_index(&force(&mut cluster, 1, "b").await) > FUTURE_INDEX);
+    warning(&cluster.addresses[&1], "check the clock").await;
+}
+
+#[tokio::test]
+async fn malformed_option_is_refused() {
+    let cluster: Cluster = Cluster::new(1);
+    for value in ["", "blue", "blue/", "blue/0", "blue/x"] {
+        let result = attempt(&cluster, 1, cluster.options(1).force_new_cluster(value)).await;
+        assert_fails(result, ErrorKind::InvalidInput, "CLUSTER/NUMBER");
+    }
+    assert!(!cluster.dir(1).exists());
+}
+
+#[tokio::test]
+async fn store_passes_between_a_bare_node_and_the_runtime() {
+    let mut cluster: Cluster = Cluster::new(1);
+    let bare = DurableNode::bootstrap(
+        open_storage(&cluster),
+        NodeConfig::new("bare", 7),
+        Counter,
+        &[7],
+    );
+    apply_and_close(bare.unwrap(), "x");
+
+    assert_fails(
+        cluster.attempt_start(1).await,
+        ErrorKind::InvalidInput,
+        "force_new_cluster bare/1",
+    );
+    let node = force(&mut cluster, 1, "bare").await;
+    assert_eq!(node.propose("x").await.unwrap(), 2);
+    drop(node);
+    cluster.stop(1).await;
+
+    let storage = open_storage(&cluster);
+    let stored = stored_node(&storage).unwrap().unwrap();
+    let bare = DurableNode::restart(storage, NodeConfig::new(stored.cluster, stored.id), Counter);
+    apply_and_close(bare.unwrap(), "x");
+
+    assert_eq!(count(&cluster.start(1).await, "x").await, 3);
+}
+
+#[tokio::test]
+async fn advice_for_a_corrupt_directory_works() {
+    let mut cluster = steady(3).formed().await;
+    write(cluster.node(1), "x").await;
+    cluster.stop(3).await;
+    fs::write(cluster.dir(3).join("db/CURRENT"), "corrupt").unwrap();
+
+    assert_fails(
+        cluster.attempt_start(3).await,
+        ErrorKind::Corruption,
+        REMEDY,
+    );
+    fs::rename(cluster.dir(3), cluster.dir(9)).unwrap();
+    assert!(has(&cluster.start(3).await, "x").await);
+}
+
+#[tokio::test]
+async fn older_copy_at_the_same_address_stops_with_the_advice() {
+    let mut cluster = steady(2).formed().await;
+    cluster.stop(2).await;
+    copy_dir(&cluster.dir(2), &cluster.dir(9));
+    write(&cluster.start(2).await, "x").await;
+    cluster.wipe(2).await;
+
+    copy_dir(&cluster.dir(9), &cluster.dir(2));
+    cluster.start(2).await;
+    assert_fails(cluster.end_of(2).await, ErrorKind::Corruption, REMEDY);
+    assert_fails(
+        cluster.attempt_start(2).await,
+        ErrorKind::Corruption,
+        REMEDY,
+    );
+}
+
+/// Regression: a member that had lost its disk joined the removed node, which was still its seed,
+/// and acknowledged commands that its own cluster never saw.
+#[tokio::test]
+async fn cluster_of_a_removed_node_admits_only_invited_nodes() {
+    let mut cluster = steady(3).formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.node(2).leave().await.unwrap();
+    cluster.wait_for_removal(2).await;
+    let alone = force(&mut cluster, 2, &former).await;
+
+    cluster.stop(1).await;
+    cluster.wipe(3).await;
+    let wiped = cluster.start(3).await;
+    warning(&cluster.addresses[&3], "has formed another one").await;
+    assert_eq!(wiped.status().phase, Phase::Empty);
+
+    let invited = NewMember::voter(&cluster.addresses[&3]);
+    assert_eq!(alone.add(invited).await.unwrap(), 3);
+}
+
+/// Unlike a removed member, a replaced one lives on in another store.
+#[tokio::test]
+async fn replaced_store_forces_no_cluster_next_to_its_former_one() {
+    let mut cluster = steady(3).formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.stop(3).await;
+    fs::rename(cluster.dir(3), cluster.dir(9)).unwrap();
+    wait_until_ready(&cluster.start(3).await).await;
+    cluster.wipe(3).await;
+
+    fs::rename(cluster.dir(9), cluster.dir(3)).unwrap();
+    cluster.start(3).await;
+    assert_fails(cluster.end_of(3).await, ErrorKind::Replaced, "has replaced");
+
+    let refused = attempt(&cluster, 3, forcing(&cluster, 3, &former, 3)).await;
+    assert_fails(refused, ErrorKind::AlreadyExists, "node 1 at");
+}
