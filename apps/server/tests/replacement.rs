@@ -201,7 +201,7 @@ fn replaced_node_forces_a_new_cluster_after_the_corruption_of_a_majority() {
 
 /// A removal is the only way to lock a certificate out.
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_node_joins_only_under_another_number() {
+async fn removed_node_returns_only_by_an_invitation() {
     let mut cluster = Cluster::of(3).await;
     cluster.kill(3).await;
     cluster.nodes[&1].node().remove(3).await.unwrap();
@@ -209,16 +209,12 @@ async fn removed_node_joins_only_under_another_number() {
     let mut settings = cluster.settings(3);
     fs::remove_dir_all(&settings.config.dir).unwrap();
     settings.config.id = Some(3);
-    let refused = Instance::start(settings.clone())
-        .await
-        .map(drop)
-        .unwrap_err();
-    assert!(
-        format!("{refused:#}").ends_with("a new number"),
-        "{refused:#}"
-    );
+    let address = raft_rocks_server::testing::free_address().to_string();
+    settings.config.peer_listen = address.clone();
 
-    settings.config.id = Some(4);
-    Instance::start(settings).await.unwrap().halt().await;
+    let inviting = cluster.nodes[&1].node().add(NewMember::voter(address));
+    let (started, added) = tokio::join!(Instance::start(settings), inviting);
+    assert_eq!(added.unwrap(), 3);
+    started.unwrap().halt().await;
     cluster.shutdown().await;
 }

@@ -153,7 +153,7 @@ impl Error {
     pub(crate) fn removed(number: u64) -> Self {
         let text = format!(
             "node {number} was removed from the cluster, or replaced; to return, start it with an \
-             empty directory and a new number"
+             empty directory, and call add on a member"
         );
         Error::new(ErrorKind::Removed, text)
     }

@@ -287,11 +287,14 @@ impl<M> Node<M> {
     /// Invites an empty node, which then needs no seeds. Returns its number once it has its role.
     /// If it is still catching up at the timeout, the outcome is unknown, and the join continues.
     ///
+    /// This is also the only way back for a [removed](Self::remove) number. If the invited node has
+    /// one, the cluster accepts that number and **all its certificates** again.
+    ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
     /// - [`ErrorKind::AlreadyExists`]: the node belongs to another cluster.
     /// - [`ErrorKind::InvalidInput`]: the address is malformed or another member's. Or the number
-    ///   is not the node's own, or belongs to a running or removed member.
+    ///   is not the node's own, or belongs to a running member.
     pub async fn add(&self, member: NewMember) -> Result<u64> {
         self.call().add(&member).await
     }
@@ -306,8 +309,8 @@ impl<M> Node<M> {
     }
 
     /// Removes a member, which then stops by itself. The cluster refuses its number and its
-    /// certificate from now on. To replace a lost disk, start an empty node with its number
-    /// instead.
+    /// certificate from now on, until [`add`](Self::add) invites a node with that number. To replace
+    /// a lost disk, start an empty node with its number instead.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:

@@ -18,9 +18,9 @@ pub enum OnlineCommand {
     Init(Target),
     /// Online: lets a node run at its new address; its original must never run again
     ConfirmMove(Target),
-    /// Online: adds a node that was started with --await-invitation, or promotes a learner
+    /// Online: invites an empty node, also one with a removed id, or promotes a learner
     Add(AddArgs),
-    /// Online: removes a member; its id cannot be used again
+    /// Online: removes a member; only `add` lets its id return
     Remove(MemberArgs),
     /// Online: transfers leadership to a member
     Transfer(MemberArgs),

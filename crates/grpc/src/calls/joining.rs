@@ -18,6 +18,7 @@ use super::vacancy;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::invite_response::Result as Invited;
 use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, MemberTable};
 use crate::mailbox::{Start, Task};
 use crate::members::table::ANY_NUMBER;
@@ -113,12 +114,12 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     start(call, Start::Join { cluster, record }, guard).await
 }
 
-/// Joins the inviter's cluster, and returns this node's contact in it. Also succeeds if the node
-/// already belongs to that cluster.
+/// Joins the inviter's cluster, and returns this node's contact in it, or else its retired number.
+/// Also succeeds if the node already belongs to that cluster.
 ///
 /// Unless the join is refused, the node keeps the invitation and its seeds. The background task can
 /// then complete a join whose response was lost, without the inviter.
-pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Result<Contact> {
+pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Result<Invited> {
     let shared = &call.shared;
     let check_number = |own: Option<u64>| match own {
         Some(own) if invitation.number != ANY_NUMBER && invitation.number != own => {
@@ -144,6 +145,11 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
             Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
                 return Err(error.with_kind(ErrorKind::OutcomeUnknown));
             }
+            // The node keeps the invitation, so that it gets the invited role after its readmission.
+            Err(error) if error.kind() == ErrorKind::Removed => {
+                let number = shared.options.number.unwrap_or(invitation.number);
+                return Ok(Invited::RetiredNumber(number));
+            }
             result => {
                 shared.invitation.lock().take();
                 result?;
@@ -157,7 +163,7 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
             .with_advice("only an empty node can join another one"));
     }
     check_number(Some(identity.contact.number))?;
-    Ok(Contact::clone(&identity.contact))
+    Ok(Invited::Joined(Contact::clone(&identity.contact)))
 }
 
 /// Asks the configured seeds and those of an invitation for their cluster.

@@ -63,7 +63,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 
     loop {
         let call = Call::new(shared, DEFAULT_TIMEOUT);
-        let result = match shared.identity.get() {
+        let identity = shared.identity.get();
+        let is_member = identity.is_some();
+        let result = match identity {
             Some(identity) => keep_membership(&call, identity, &mut backoff).await,
             None if shared.phase() == Phase::Empty => try_join(&call).await,
             None => Ok(()),
@@ -72,10 +74,8 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
         if let Err(error) = result.map_err(Error::without_effect) {
             let warning = || format!("the node at {} waits: {error}", shared.options.address);
             match error.kind() {
-                // Only a node with a number can have been removed. An empty node without one gets
-                // this error if it was invited under a removed member's number, and keeps waiting.
-                ErrorKind::Removed if shared.status().number.is_some() => return error,
-                ErrorKind::Replaced => return error,
+                // An empty node with a retired number waits for its readmission.
+                ErrorKind::Removed | ErrorKind::Replaced if is_member => return error,
                 // The node has got a cluster, or has stopped, during this round.
                 ErrorKind::AlreadyExists | ErrorKind::Stopped => {}
                 ErrorKind::Unavailable => unavailable_log.warn(warning),
@@ -181,11 +181,23 @@ fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()
         return Err(Error::removed(identity.contact.number));
     }
 
+    // A removed node can answer as a seed, and must not vouch for itself under a new id.
+    let is_from_member = probed
+        .number
+        .is_some_and(|number| shared.table().member(number).is_ok());
+
+    let mut address_book = shared.address_book.lock();
     for contact in response.leader.iter().chain(&response.members) {
-        if shared.options.check_address(&contact.address).is_ok() {
-            shared.address_book.lock().learn(contact);
+        if shared.options.check_address(&contact.address).is_err() {
+            continue;
+        }
+        if is_from_member {
+            address_book.learn_from_member(contact);
+        } else {
+            address_book.learn(contact);
         }
     }
+    drop(address_book);
 
     if shared.is_thread_hanging()
         && let Some(leader) = &response.leader

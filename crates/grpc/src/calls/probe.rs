@@ -23,6 +23,8 @@ pub(super) struct Probed {
     /// The IP address and port at which a seed was asked. It is `None` for a member, and for a name
     /// that does not resolve.
     pub socket: Option<SocketAddr>,
+    /// The number of the member, which its certificate has proved. It is `None` for a seed.
+    pub number: Option<u64>,
     pub response: Result<ProbeResponse>,
 }
 
@@ -69,6 +71,7 @@ async fn probe_member(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
     vec![Probed {
         address,
         socket: None,
+        number: Some(member.number),
         response,
     }]
 }
@@ -84,6 +87,7 @@ async fn probe_seed(shared: Arc<Shared>, seed: String) -> Vec<Probed> {
             return vec![Probed {
                 address: seed,
                 socket: None,
+                number: None,
                 response: Err(error),
             }];
         }
@@ -115,6 +119,7 @@ async fn probe_socket(shared: Arc<Shared>, seed: String, socket: SocketAddr) -> 
     Probed {
         address: seed,
         socket: Some(socket),
+        number: None,
         response: probe(&shared, channel, &label, ANY_RECEIVER).await,
     }
 }

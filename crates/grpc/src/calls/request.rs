@@ -17,6 +17,7 @@ use super::joining::try_init;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::invite_response::Result as Invited;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, Edit, Empty, Invitation, MemberTable};
 use crate::mailbox::{BEST_SUCCESSOR, Consistency, QueryFunction, Task};
@@ -158,9 +159,10 @@ impl Call {
             check_number(number)?;
         }
 
-        let joined = self
-            .retry(Effect::Idempotent, || self.invite(member))
-            .await?;
+        let joined = match self.invite(member).await? {
+            Invited::Joined(contact) => contact,
+            Invited::RetiredNumber(number) => self.readmit(member, number).await?,
+        };
         if member.stays_learner {
             self.wait_for_view("the join", |view| contains(&view.configuration, joined.id))
                 .await?;
@@ -174,8 +176,27 @@ impl Call {
         Ok(joined.number)
     }
 
-    /// Asks an empty node once to join, with all members as its seeds. Returns its new contact.
-    async fn invite(&self, member: &NewMember) -> Result<Contact> {
+    /// Frees the retired number of an invited node, and invites it again.
+    async fn readmit(&self, member: &NewMember, number: u64) -> Result<Contact> {
+        self.edit(EditKind::Readmit(number)).await?;
+
+        // The edit has had its effect, so no error may say that nothing has happened.
+        match self.invite(member).await {
+            Ok(Invited::Joined(contact)) => Ok(contact),
+            Ok(Invited::RetiredNumber(_)) => Err(Error::unknown(format!(
+                "node {number} was readmitted, and removed again"
+            ))),
+            Err(error) => Err(error.with_kind(ErrorKind::OutcomeUnknown)),
+        }
+    }
+
+    async fn invite(&self, member: &NewMember) -> Result<Invited> {
+        self.retry(Effect::Idempotent, || self.invite_once(member))
+            .await
+    }
+
+    /// Asks an empty node once to join, with all members as its seeds.
+    async fn invite_once(&self, member: &NewMember) -> Result<Invited> {
         let members = self.shared.status().members;
         let invitation = Invitation {
             cluster: self.shared.identity()?.cluster.clone(),
@@ -193,7 +214,10 @@ impl Call {
             .wait_for_effect("the new member", client.invite(invitation))
             .await?
         {
-            Ok(contact) => return Ok(contact.into_inner()),
+            Ok(response) => match response.into_inner().result {
+                Some(result) => return Ok(result),
+                None => Error::unknown("the response of the new member is empty"),
+            },
             Err(status) => Error::from_status(&member.address, &status),
         };
         match error.kind() {

@@ -90,15 +90,28 @@ impl AddressBook {
             return Ok(());
         }
         self.check(sender)?;
+        self.announce(sender);
+        Ok(())
+    }
 
+    /// Uses a contact that a current member has reported, as `learn` does. If its id is newer than
+    /// the table, its number may be retired there, because the table lacks its readmission too.
+    pub(crate) fn learn_from_member(&mut self, contact: &Contact) {
+        if contact.id >= self.table.next_id && self.contact(contact.id).is_none() {
+            self.announce(contact);
+        } else {
+            self.learn(contact);
+        }
+    }
+
+    fn announce(&mut self, contact: &Contact) {
         // The leader assigns ids without gaps, so those of real members follow the table's closely.
         // The highest id is thus the most likely one to come from a faulty peer. If it was a real
         // member after all, its next message adds it again.
         if self.announced.len() >= Self::ANNOUNCED_MAX {
             self.announced.pop_last();
         }
-        self.announced.insert(sender.id, sender.clone());
-        Ok(())
+        self.announced.insert(contact.id, contact.clone());
     }
 
     /// Uses a contact from now on, or ignores it if `check` refuses it.

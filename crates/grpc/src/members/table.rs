@@ -9,13 +9,14 @@
 //! 2. A row stays until its id has left the configuration, also a joint one. The cluster may need
 //!    the member's vote until then.
 //! 3. Apart from removed rows, a number has at most two rows: a member, and its replacement.
-//! 4. A retired number gets no further row, because its certificate cannot be revoked.
+//! 4. A retired number gets no further row until a member has readmitted it. Its certificate cannot
+//!    be revoked, so no claim of a joiner is enough.
 
 use std::collections::BTreeSet;
 
 use prost::Message as _;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::{Contact, DesiredRole, Join, MemberRow, MemberTable};
 
@@ -120,12 +121,21 @@ impl MemberTable {
             }
             // A retry of a completed removal succeeds.
             EditKind::Remove(number) if self.retired_numbers.contains(&number) => {}
+            EditKind::Remove(number) if self.readmitted_numbers.contains(&number) => {
+                table.readmitted_numbers.retain(|other| *other != number);
+                table.retired_numbers.push(number);
+            }
             EditKind::Remove(number) => {
                 self.member(number)?;
                 for row in self.with_number(number) {
                     table.remove(row.id);
                 }
             }
+            EditKind::Readmit(number) if self.retired_numbers.contains(&number) => {
+                table.retired_numbers.retain(|other| *other != number);
+                table.readmitted_numbers.push(number);
+            }
+            EditKind::Readmit(_) => {}
             EditKind::Leave(_) => table.remove(sender.id),
             EditKind::Publish(metadata) => table.publish(sender, metadata)?,
         }
@@ -199,8 +209,15 @@ impl MemberTable {
     ) -> Result<()> {
         check_metadata(&join.metadata)?;
         let number = self.number_for(joiner, &join);
-        self.check_not_retired(number)?;
         self.check_address_is_free(&joiner.address, number)?;
+        if self.retired_numbers.contains(&number) {
+            let text = format!(
+                "node {number} was removed from the cluster; to let it return, call add on a member \
+                 with the address {}",
+                joiner.address
+            );
+            return Err(Error::new(ErrorKind::Removed, text));
+        }
 
         // Only empty stores join, and a voter's store is not empty. A joiner with the store id of a
         // voter is therefore an old copy of that store, which lacks its votes.
@@ -245,6 +262,7 @@ impl MemberTable {
             None if join.stays_learner => DesiredRole::Learner,
             None => DesiredRole::Voter,
         };
+        self.readmitted_numbers.retain(|other| *other != number);
         self.push(number, &joiner.address, join, desired_role);
         Ok(())
     }
@@ -260,6 +278,7 @@ impl MemberTable {
 
         let mut used = BTreeSet::from_iter(self.rows.iter().map(|row| row.number));
         used.extend(&self.retired_numbers);
+        used.extend(&self.readmitted_numbers);
 
         let mut number = 1;
         while used.contains(&number) {

@@ -116,6 +116,27 @@ fn id_and_number_are_not_reused_after_their_row_is_pruned() {
 }
 
 #[test]
+fn retired_number_joins_only_between_a_readmission_and_the_next_removal() {
+    let readmit = |table| edit(table, Kind::Readmit(2), &contact(1, 1, "a", 0)).unwrap();
+    let removed = remove(&two_voters(), 2);
+
+    let claim = Join {
+        is_invited: true,
+        ..join_of("C")
+    };
+    let claimed = edit(&removed, Kind::Join(claim), &contact(0, 2, "b", 0));
+    assert_eq!(claimed.unwrap_err().kind(), ErrorKind::Removed);
+
+    let readmitted = readmit(&removed);
+    assert_eq!(readmit(&readmitted), readmitted);
+    assert_eq!(remove(&readmitted, 2), removed);
+
+    let joined = join(&readmitted, 2, "b", "C").unwrap();
+    assert_eq!(ids(&joined), [1, 3]);
+    assert_eq!(ids(&remove(&joined, 2)), [1]);
+}
+
+#[test]
 fn removal_includes_the_replacement_and_can_be_repeated() {
     let table = remove(&replacing(), 2);
     assert_eq!(ids(&table), [1]);

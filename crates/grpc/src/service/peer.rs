@@ -19,7 +19,7 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
-    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, ProbeRequest,
+    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, InviteResponse, ProbeRequest,
     ProbeResponse,
 };
 use crate::mailbox::Task;
@@ -125,16 +125,15 @@ impl Peer for PeerService {
         }
     }
 
-    async fn invite(&self, request: Request<Invitation>) -> Result<Response<Contact>, Status> {
+    async fn invite(&self, request: Request<Invitation>) -> Result<Response<InviteResponse>, Status> {
         if let Some(number) = certified_number(&self.shared, &request)? {
             self.shared.table().check_not_retired(number)?;
         }
         let _reservation = admit(&self.shared, request.get_ref().encoded_len())?;
 
         let call = Call::new(&self.shared, DEFAULT_TIMEOUT);
-        Ok(Response::new(
-            accept_invitation(&call, request.into_inner()).await?,
-        ))
+        let result = Some(accept_invitation(&call, request.into_inner()).await?);
+        Ok(Response::new(InviteResponse { result }))
     }
 }
 

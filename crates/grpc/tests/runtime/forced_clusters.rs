@@ -101,7 +101,7 @@ async fn forced_cluster_admits_former_members_only_empty_and_not_if_removed() {
     cluster.wipe(3).await;
     assert!(has(&cluster.start(3).await, "x").await);
     cluster.start(4).await;
-    cluster.wait_for_removal(4).await;
+    warning(&cluster.addresses[&4], "was removed").await;
 
     cluster.stop(2).await;
     cluster.start(2).await;

@@ -35,7 +35,7 @@ async fn follower_invites_and_promotes_a_node_with_the_longest_timeout() {
 /// Regression: the node's own attempt found the cluster through an invitation, and joined it after
 /// the refusal of that invitation. The short tick makes such attempts frequent.
 #[tokio::test]
-async fn invitations_with_a_taken_or_retired_number_have_no_effect() {
+async fn invitations_with_a_taken_number_have_no_effect() {
     let mut cluster = steady(1).formed().await;
     cluster.join_as_learner(2).await.leave().await.unwrap();
     let node = cluster
@@ -44,11 +44,11 @@ async fn invitations_with_a_taken_or_retired_number_have_no_effect() {
     let inviter = cluster.node(1);
     let invited = NewMember::learner(&cluster.addresses[&3]);
 
-    for (number, reason) in [(1, "choose an unused number"), (2, "was removed")].repeat(50) {
+    for _ in 0..100 {
         assert_fails(
-            inviter.add(invited.clone().number(number)).await,
+            inviter.add(invited.clone().number(1)).await,
             ErrorKind::InvalidInput,
-            reason,
+            "choose an unused number",
         );
         assert_never(&node, Duration::from_millis(3), |status| {
             status.phase != Phase::Empty

@@ -1,9 +1,11 @@
 //! `remove` and `leave`.
 
-use raft_rocks_grpc::ErrorKind;
+use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Party, Phase};
+use raft_rocks_testkit::until;
 
 use crate::cluster::{Cluster, wait_for};
-use crate::operator::write;
+use crate::logging::warning;
+use crate::operator::{has, stored_table, write};
 use crate::steady::{assert_fails, steady};
 
 /// Each node stops as soon as its call has returned, and the rest needs no election timeout.
@@ -32,7 +34,7 @@ async fn learner_follower_and_leader_can_leave_but_not_the_last_voter() {
 }
 
 #[tokio::test]
-async fn removed_learner_follower_and_leader_stop_and_cannot_return() {
+async fn removed_learner_follower_and_leader_stop_and_cannot_return_by_themselves() {
     let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
     cluster.join_as_learner(4).await;
 
@@ -44,10 +46,57 @@ async fn removed_learner_follower_and_leader_stop_and_cannot_return() {
         cluster.wait_for_removal(number).await;
 
         std::fs::remove_dir_all(cluster.dir(number)).unwrap();
-        cluster.start(number).await;
-        cluster.wait_for_removal(number).await;
+        let empty = cluster.start(number).await;
+        warning(&cluster.addresses[&number], "call add on a member").await;
+        assert_eq!(empty.status().phase, Phase::Empty);
     }
     cluster.wait_for_voters(&[2]).await;
+}
+
+/// Regression: after a scale-down, the node exited with `Removed` forever.
+#[tokio::test]
+async fn removed_number_returns_by_an_invitation_but_not_with_its_old_store() {
+    let mut cluster = steady(4).with_tls().formed().await;
+    let address = cluster.addresses[&4].clone();
+    write(cluster.node(1), "x").await;
+    cluster.node(4).leave().await.unwrap();
+    cluster.wait_for_removal(4).await;
+    std::fs::rename(cluster.dir(4), cluster.dir(9)).unwrap();
+
+    let empty = cluster.start(4).await;
+    warning(&address, "call add on a member").await;
+    let added = cluster.node(2).add(NewMember::voter(&address)).await;
+    assert_eq!(added.unwrap(), 4);
+    assert!(has(&empty, "x").await);
+
+    let tls = cluster.tls(Party::Node(4));
+    let operator = AdminClient::connect(&cluster.addresses[&1], tls.as_ref()).await;
+    assert_eq!(operator.unwrap().status().await.unwrap().voters(), [1, 2, 3, 4]);
+
+    cluster.stop(4).await;
+    cluster.start_with(9, cluster.options(4)).await;
+    assert_fails(cluster.end_of(9).await, ErrorKind::Replaced, "aside");
+}
+
+/// The table of node 3 says that the number 4 is retired, and only node 4 can send it a newer one.
+#[tokio::test]
+async fn member_that_has_missed_a_readmission_follows_the_readmitted_leader() {
+    let mut cluster = steady(4).with_tls().formed().await;
+    cluster.wipe(4).await;
+    cluster.node(3).remove(4).await.unwrap();
+    until("a pruned table", async || {
+        (stored_table(cluster.node(3)).rows.len() == 3).then_some(())
+    })
+    .await;
+    cluster.stop(3).await;
+
+    cluster.start(4).await;
+    let invited = NewMember::voter(&cluster.addresses[&4]);
+    cluster.node(1).add(invited).await.unwrap();
+    cluster.node(1).hand_over_to(4).await.unwrap();
+
+    write(&cluster.start(3).await, "x").await;
+    cluster.wait_for_voters(&[1, 2, 3, 4]).await;
 }
 
 #[tokio::test]
