@@ -247,8 +247,14 @@ impl AdminClient {
         Err(error)
     }
 
-    /// Gives the later calls of all clones a new connection.
+    /// Gives the later calls of all clones a new connection, with the current certificates.
     async fn reconnect(&self) {
+        if let Some(tls) = &self.tls
+            && let Err(error) = tls.reload().await
+        {
+            log::warn!("the client keeps its old certificates: {error}");
+        }
+
         // The same arguments have succeeded in `connect`.
         if let Ok(channel) = channel(&self.address, self.tls.as_ref(), None) {
             *self.channel.lock() = channel;

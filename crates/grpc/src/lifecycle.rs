@@ -11,6 +11,7 @@ use crate::calls::maintenance;
 use crate::error::{Error, Result};
 use crate::members::callers::Callers;
 use crate::net::address::Address;
+use crate::net::renewal;
 use crate::net::server::serve;
 use crate::options::Options;
 use crate::output::Machine;
@@ -93,6 +94,13 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
             shared.stop(Err(removal));
         }
     };
+    let certificates = async {
+        let options = &shared.options;
+        if let Some(tls) = &options.tls {
+            let renewing = renewal::run(tls, &options.address, options.election_timeout());
+            shared.stopping.run_until_cancelled(renewing).await;
+        }
+    };
     let port = async {
         if let Some(listener) = listener {
             serve(
@@ -104,7 +112,7 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
             .await;
         }
     };
-    let (close_result, (), ()) = tokio::join!(thread, background, port);
+    let (close_result, ..) = tokio::join!(thread, background, certificates, port);
     shared.close_leader_channel();
 
     // The cause of the stop takes precedence over a failure to close the store.

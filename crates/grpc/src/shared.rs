@@ -307,6 +307,7 @@ impl Shared {
             members: Vec::from_iter(ids.filter_map(|id| self.member(&view, id))),
             disk_wait: self.disk_wait(&view),
             is_corrupt: view.is_corrupt,
+            certificate_expiry: self.options.tls.as_ref().map(|tls| tls.validity().end),
             raft: view.raft,
         }
     }

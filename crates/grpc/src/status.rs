@@ -1,6 +1,6 @@
 //! The status of a node, as its application sees it.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_rocks::node::FollowerStatus;
 
@@ -34,6 +34,9 @@ pub struct Status {
     /// Whether the store knows of corruption, which its [health](raft_rocks::RaftStore::health)
     /// describes. The node runs until it needs the corrupt data.
     pub is_corrupt: bool,
+    /// The end of the validity of this node's certificate, or `None` without TLS. Open connections
+    /// outlast it, but new ones fail. The node logs warnings in the last tenth of the validity.
+    pub certificate_expiry: Option<SystemTime>,
 }
 
 impl Status {

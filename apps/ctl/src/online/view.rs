@@ -142,6 +142,7 @@ impl View {
             "last_index": raft.last_index,
             "snapshot_index": raft.snapshot_index,
             "disk_stall_ms": status.disk_wait_ms,
+            "certificate_expiry_ms": status.certificate_expiry_ms,
             "differing_members": Vec::from_iter(differing.map(|member| member.number)),
             "removed": self.is_removed(),
         })

@@ -1,9 +1,8 @@
-//! Reads certificates and tokens again when their files change, or at SIGHUP.
+//! Reads the certificate for clients and the tokens again when their files change, or at SIGHUP.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_grpc::Tls;
 use tokio::signal::unix::Signal;
 use tokio::time::timeout;
 
@@ -39,27 +38,9 @@ pub async fn repeat(settings: Settings, mut hangup: Signal) {
 fn reload_files(settings: &Settings) -> Vec<String> {
     let tls = settings.client_tls.as_ref().map(|tls| tls.reload_now());
     let tokens = settings.tokens.as_ref().map(|tokens| tokens.reload_now());
-    let node_certificate = renew_node_certificate(settings);
-    [tls, tokens, node_certificate]
+    [tls, tokens]
         .into_iter()
         .flatten()
         .filter_map(Result::err)
         .collect()
-}
-
-/// Reads the certificate for other nodes again. Returns `None` if the node has none.
-fn renew_node_certificate(settings: &Settings) -> Option<Result<(), String>> {
-    let tls = settings.tls.as_ref()?;
-    let ca = settings.config.tls_ca.as_ref()?;
-    let cert = settings.config.tls_cert.as_ref()?;
-    let key = settings.config.tls_key.as_ref()?;
-
-    let renewed = Tls::read(ca, cert, key).and_then(|new| tls.renew(&new));
-    if let Ok(true) = renewed {
-        tracing::info!("other nodes get the new certificate");
-    }
-
-    let problem =
-        |e| format!("--tls-ca, --tls-cert, --tls-key: {e}; the previous files stay in use");
-    Some(renewed.map(drop).map_err(problem))
 }

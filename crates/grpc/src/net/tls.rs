@@ -10,8 +10,10 @@
 use std::fmt;
 use std::fs;
 use std::num::NonZeroU64;
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tokio_rustls::TlsAcceptor;
@@ -50,6 +52,8 @@ pub enum Party {
 #[derive(Clone)]
 pub struct Tls {
     credentials: Arc<Mutex<Credentials>>,
+    /// `None` unless the credentials stem from [`Tls::read`].
+    files: Option<Arc<Files>>,
     cluster: String,
     party: Party,
 }
@@ -64,6 +68,14 @@ impl fmt::Debug for Tls {
     }
 }
 
+/// The files of the authority, the certificate and the key.
+struct Files {
+    paths: [PathBuf; 3],
+    /// Their contents when they were last put to use. They differ from the credentials after a call
+    /// of [`Tls::renew`], which unchanged files must not undo.
+    used: Mutex<[String; 3]>,
+}
+
 #[derive(Clone)]
 struct Credentials {
     /// The authority, the certificate and the key.
@@ -72,12 +84,19 @@ struct Credentials {
     verifier: Arc<dyn ClientCertVerifier>,
     /// Whether the authority accepted the certificate when it was read.
     verified: Result<(), String>,
+    /// The time in which the certificate and its intermediates are all valid. rustls ignores the
+    /// validity of the authority.
+    validity: Range<SystemTime>,
     renewals: u64,
 }
 
 impl Tls {
     /// Reads the certificate of the authority, the certificate of this party and its key from PEM
     /// files.
+    ///
+    /// A running node reads the files again once per election timeout, and [renews](Tls::renew) its
+    /// certificates if they have changed. If the new files are unusable, it logs a warning and keeps
+    /// the old certificates.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`]: a file cannot be read. Otherwise as [`from_pem`](Tls::from_pem).
@@ -86,15 +105,16 @@ impl Tls {
         certificate: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Self> {
-        let read = |path: &Path| {
-            fs::read_to_string(path)
-                .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))
-        };
-        Tls::from_pem(
-            &read(authority.as_ref())?,
-            &read(certificate.as_ref())?,
-            &read(key.as_ref())?,
-        )
+        let paths = [authority.as_ref(), certificate.as_ref(), key.as_ref()].map(Path::to_owned);
+        let texts = read_files(&paths)?;
+
+        let [authority, certificate, key] = &texts;
+        let tls = Tls::from_pem(authority, certificate, key)?;
+        let used = Mutex::new(texts);
+        Ok(Tls {
+            files: Some(Arc::new(Files { paths, used })),
+            ..tls
+        })
     }
 
     /// Loads the certificates and the key like [`read`](Tls::read), but from PEM texts.
@@ -122,6 +142,7 @@ impl Tls {
         })?;
         Ok(Tls {
             credentials: Arc::new(Mutex::new(credentials)),
+            files: None,
             cluster,
             party,
         })
@@ -156,6 +177,36 @@ impl Tls {
         let renewals = credentials.renewals + 1;
         *credentials = Credentials { renewals, ..new };
         Ok(true)
+    }
+
+    /// Renews the certificates if their files have changed, and returns whether it has. The errors
+    /// are those of `read` and `renew`.
+    pub(crate) async fn reload(&self) -> Result<bool> {
+        let Some(files) = self.files.clone() else {
+            return Ok(false);
+        };
+        let tls = self.clone();
+
+        let reloading = tokio::task::spawn_blocking(move || {
+            let texts = read_files(&files.paths)?;
+            let mut used = files.used.lock();
+            if *used == texts {
+                return Ok(false);
+            }
+
+            let [authority, certificate, key] = &texts;
+            let is_renewed = tls.renew(&Tls::from_pem(authority, certificate, key)?)?;
+            *used = texts;
+            Ok(is_renewed)
+        });
+
+        // The task is cancelled only if the runtime shuts down.
+        reloading.await.unwrap_or(Ok(false))
+    }
+
+    /// Returns the time in which other nodes accept the current certificate.
+    pub(crate) fn validity(&self) -> Range<SystemTime> {
+        self.credentials.lock().validity.clone()
     }
 
     /// Returns the name of the cluster.
@@ -234,6 +285,30 @@ impl Tls {
     }
 }
 
+fn read_files([authority, certificate, key]: &[PathBuf; 3]) -> Result<[String; 3]> {
+    let read = |path: &Path| {
+        fs::read_to_string(path)
+            .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))
+    };
+    Ok([read(authority)?, read(certificate)?, read(key)?])
+}
+
+/// Returns the time in which all certificates of a chain are valid.
+fn common_validity(
+    chain: &[CertificateDer],
+) -> Result<Range<SystemTime>, Box<dyn std::error::Error>> {
+    let mut start = 0;
+    let mut end = i64::MAX;
+    for certificate in chain {
+        let (_, certificate) = X509Certificate::from_der(certificate)?;
+        start = start.max(certificate.validity().not_before.timestamp());
+        end = end.min(certificate.validity().not_after.timestamp());
+    }
+
+    let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
+    Ok(time(start)..time(end))
+}
+
 /// Parses the PEM texts, and builds the configuration of a server and its verifier from them. If
 /// the authority does not accept `certificate`, that failure is only recorded in `verified`.
 fn load_credentials(
@@ -261,6 +336,7 @@ fn load_credentials(
         CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
     let (leaf, intermediates) = chain.split_first().ok_or("no certificate")?;
     let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
+    let validity = common_validity(&chain)?;
 
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])?
@@ -273,6 +349,7 @@ fn load_credentials(
         server: Arc::new(config),
         verifier,
         verified: verified.map(drop).map_err(|e| e.to_string()),
+        validity,
         renewals: 0,
     })
 }

@@ -30,9 +30,6 @@ pub(super) fn status_response(status: Status) -> proto::StatusResponse {
         Phase::Stopped => proto::Phase::Stopped,
     };
     let raft = status.raft.as_ref();
-    let clock = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
 
     proto::StatusResponse {
         phase: phase.into(),
@@ -48,8 +45,14 @@ pub(super) fn status_response(status: Status) -> proto::StatusResponse {
         raft: raft.map(raft_status),
         disk_wait_ms: status.disk_wait.as_millis() as u64,
         is_corrupt: status.is_corrupt,
-        clock_ms: clock.as_millis() as u64,
+        clock_ms: unix_millis(SystemTime::now()),
+        certificate_expiry_ms: status.certificate_expiry.map(unix_millis),
     }
+}
+
+fn unix_millis(time: SystemTime) -> u64 {
+    let since_1970 = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    since_1970.as_millis() as u64
 }
 
 /// Converts a member. `raft` is this node's own status, whose `differences` name the members on

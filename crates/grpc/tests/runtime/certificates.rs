@@ -1,16 +1,24 @@
 //! Wrong and renewed certificates, at a node's own port and in the server of an application.
 
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::{self, Empty};
 use raft_rocks_grpc::{AdminClient, ErrorKind, Party, Tls};
-use raft_rocks_testkit::until;
+use raft_rocks_testkit::{scratch, until};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 
 use crate::admin::connect;
-use crate::cluster::new_address;
+use crate::cluster::{Cluster, new_address};
+use crate::logging::warning;
 use crate::own_server::serve;
 use crate::steady::{assert_fails, form, steady};
+
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn bundle(authorities: &[&Authority]) -> String {
     String::from_iter(
@@ -23,6 +31,36 @@ fn bundle(authorities: &[&Authority]) -> String {
 fn issue(issuer: &Authority, party: Party, trusted: &[&Authority]) -> Tls {
     let pem = issuer.issue(party).unwrap();
     Tls::from_pem(&bundle(trusted), &pem.certificate, &pem.key).unwrap()
+}
+
+/// Writes the files of a party into `dir`, and returns their paths.
+fn write_files(dir: &Path, issuer: &Authority, party: Party) -> [PathBuf; 3] {
+    let pem = issuer.issue(party).unwrap();
+    let paths = ["ca.pem", "own.pem", "own.key"].map(|name| dir.join(name));
+    for (path, text) in paths.iter().zip([bundle(&[issuer]), pem.certificate, pem.key]) {
+        fs::write(path, text).unwrap();
+    }
+    paths
+}
+
+fn read_files([authority, certificate, key]: &[PathBuf; 3]) -> Tls {
+    Tls::read(authority, certificate, key).unwrap()
+}
+
+/// Returns a certificate of node 1 that is valid between two times, in hours since 1970.
+fn issue_for_hours(authority: &Authority, hours: Range<u64>) -> Tls {
+    let root = authority.pem();
+    let root_key = rcgen::KeyPair::from_pem(&root.key).unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_pem(&root.certificate, root_key).unwrap();
+
+    let names = ["node-1", "member"].map(|name| format!("{name}.blue.raft-rocks.internal"));
+    let mut params = rcgen::CertificateParams::new(names).unwrap();
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + HOUR * hours.start as u32;
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + HOUR * hours.end as u32;
+
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = params.signed_by(&key, &issuer).unwrap();
+    Tls::from_pem(&root.certificate, &certificate.pem(), &key.serialize_pem()).unwrap()
 }
 
 /// Returns the error with which a node of the cluster "blue" refuses to tell its status.
@@ -160,6 +198,60 @@ async fn follower_forwards_with_its_renewed_certificate() {
         .unwrap();
     first.renew(&issue(&new, Party::Node(1), &[&new])).unwrap();
     cluster.node(2).propose("x").await.unwrap();
+}
+
+/// Regression: only the server read its files again, so a restart was needed after each renewal.
+#[tokio::test]
+async fn node_and_client_follow_their_files_and_ignore_bad_ones() {
+    let mut cluster: Cluster = Cluster::new(1);
+    let old = Authority::new("blue").unwrap();
+    let new = Authority::new("blue").unwrap();
+    let [node_dir, client_dir] = [scratch().unwrap(), scratch().unwrap()];
+
+    let node_files = write_files(node_dir.path(), &old, Party::Node(1));
+    let options = cluster.options(1).tls(read_files(&node_files));
+    cluster.start_with(1, options.clone()).await;
+    let address = cluster.addresses[&1].clone();
+
+    let [_, certificate, _] = &node_files;
+    fs::write(certificate, "half-written").unwrap();
+    warning(&address, "keeps its old certificates").await;
+    let client_tls = read_files(&write_files(client_dir.path(), &old, Party::Client));
+    let client = AdminClient::connect(&address, Some(&client_tls)).await;
+    let client = client.unwrap();
+
+    write_files(node_dir.path(), &new, Party::Node(1));
+    let new_tls = new.issue_tls(Party::Client).unwrap();
+    until("the new certificate", async || {
+        AdminClient::connect(&address, Some(&new_tls)).await.ok()
+    })
+    .await;
+
+    // The restart ends the connection of the client.
+    write_files(client_dir.path(), &new, Party::Client);
+    cluster.stop(1).await;
+    cluster.start_with(1, options).await;
+    until("a status", async || client.status().await.ok()).await;
+}
+
+#[tokio::test]
+async fn status_and_log_announce_the_expiry() {
+    let mut cluster = steady(1).with_tls();
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs() / HOUR.as_secs();
+    let authority = cluster.authority.as_ref().unwrap();
+    let tls = issue_for_hours(authority, now - 95..now + 5);
+    let renewed = issue_for_hours(authority, now..now + 100);
+
+    let options = cluster.options(1).tls(tls.clone());
+    let node = cluster.start_with(1, options).await;
+    warning(&cluster.addresses[&1], "expires in").await;
+    let expiry = HOUR * (now + 5) as u32;
+    assert_eq!(node.status().certificate_expiry, Some(UNIX_EPOCH + expiry));
+
+    tls.renew(&renewed).unwrap();
+    let status = connect(&cluster, 1).await.status().await.unwrap();
+    let expiry = HOUR * (now + 100) as u32;
+    assert_eq!(status.certificate_expiry_ms(), expiry.as_millis() as u64);
 }
 
 #[test]
