@@ -13,6 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use common::{Cluster, Server, free_address};
+use raft_rocks_grpc::NewMember;
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::testing::change_value;
 use raft_rocks_testkit::copy_dir;
@@ -209,7 +210,7 @@ async fn removed_node_returns_only_by_an_invitation() {
     let mut settings = cluster.settings(3);
     fs::remove_dir_all(&settings.config.dir).unwrap();
     settings.config.id = Some(3);
-    let address = raft_rocks_server::testing::free_address().to_string();
+    let address = free_address();
     settings.config.peer_listen = address.clone();
 
     let inviting = cluster.nodes[&1].node().add(NewMember::voter(address));
