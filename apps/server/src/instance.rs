@@ -285,10 +285,7 @@ impl Endpoint {
             .listen_on(bound.to_string())
             .listener(listener.into_std()?)
             .metadata(published(config, addresses)?.to_metadata());
-        Ok(Endpoint {
-            options,
-            is_local,
-        })
+        Ok(Endpoint { options, is_local })
     }
 }
 

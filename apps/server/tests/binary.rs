@@ -708,7 +708,10 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
     raft_rocks::RaftStore::restore(&backup, &store).unwrap();
     let text = refusal();
     let (_, value) = text.split_once("force_new_cluster ").unwrap();
-    count(&["--force-new-cluster", value.trim(), "--id", "1"], ":2\r\n");
+    count(
+        &["--force-new-cluster", value.trim(), "--id", "1"],
+        ":2\r\n",
+    );
 
     fs::remove_dir_all(&store).unwrap();
     refusal();

@@ -225,12 +225,14 @@ async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
 
     let have_all_answered = answers.iter().all(|probed| probed.response.is_ok());
     if have_all_answered {
-        reasons.push(match vacancy::check(shared, answers, Duration::ZERO).await {
-            Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \
+        reasons.push(
+            match vacancy::check(shared, answers, Duration::ZERO).await {
+                Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \
                        cluster, run init once"
-                .to_owned(),
-            Err(objection) => objection.to_string(),
-        });
+                    .to_owned(),
+                Err(objection) => objection.to_string(),
+            },
+        );
     }
     Error::unavailable(reasons.join("; "))
 }

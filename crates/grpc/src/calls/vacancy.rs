@@ -97,7 +97,11 @@ async fn check_seed(options: &Options, probed: &Probed, waited: Duration) -> Res
 }
 
 /// Fails unless the node that has answered announces the address at which it was asked.
-async fn check_is_direct(options: &Options, probed: &Probed, response: &ProbeResponse) -> Result<()> {
+async fn check_is_direct(
+    options: &Options,
+    probed: &Probed,
+    response: &ProbeResponse,
+) -> Result<()> {
     let seed = &probed.address;
     let announced = &response.address;
     if announced == seed {
@@ -105,7 +109,10 @@ async fn check_is_direct(options: &Options, probed: &Probed, response: &ProbeRes
     }
 
     let sockets = resolve(options, announced).await?;
-    if probed.socket.is_some_and(|socket| sockets.contains(&socket)) {
+    if probed
+        .socket
+        .is_some_and(|socket| sockets.contains(&socket))
+    {
         return Ok(());
     }
     Err(Error::unavailable(format!(

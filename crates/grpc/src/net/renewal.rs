@@ -55,7 +55,10 @@ fn near_expiry(validity: Range<SystemTime>, now: SystemTime) -> Option<String> {
     if left > whole / LAST_PART_DIVISOR {
         return None;
     }
-    Some(format!("expires in {:.1} hours", left.as_secs_f64() / 3600.0))
+    Some(format!(
+        "expires in {:.1} hours",
+        left.as_secs_f64() / 3600.0
+    ))
 }
 
 #[cfg(test)]

@@ -19,8 +19,8 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
-    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, InviteResponse, ProbeRequest,
-    ProbeResponse,
+    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, InviteResponse,
+    ProbeRequest, ProbeResponse,
 };
 use crate::mailbox::Task;
 use crate::net::frames::FrameReader;
@@ -125,7 +125,10 @@ impl Peer for PeerService {
         }
     }
 
-    async fn invite(&self, request: Request<Invitation>) -> Result<Response<InviteResponse>, Status> {
+    async fn invite(
+        &self,
+        request: Request<Invitation>,
+    ) -> Result<Response<InviteResponse>, Status> {
         if let Some(number) = certified_number(&self.shared, &request)? {
             self.shared.table().check_not_retired(number)?;
         }

@@ -37,7 +37,10 @@ fn issue(issuer: &Authority, party: Party, trusted: &[&Authority]) -> Tls {
 fn write_files(dir: &Path, issuer: &Authority, party: Party) -> [PathBuf; 3] {
     let pem = issuer.issue(party).unwrap();
     let paths = ["ca.pem", "own.pem", "own.key"].map(|name| dir.join(name));
-    for (path, text) in paths.iter().zip([bundle(&[issuer]), pem.certificate, pem.key]) {
+    for (path, text) in paths
+        .iter()
+        .zip([bundle(&[issuer]), pem.certificate, pem.key])
+    {
         fs::write(path, text).unwrap();
     }
     paths

@@ -206,8 +206,17 @@ async fn backup_of_any_member_names_the_option_and_serves_only_the_survivor() {
     assert_fails(other, ErrorKind::InvalidInput, "by that of node 2");
 
     let value = format!("{former}/1");
-    let nameless = attempt(&cluster, 2, cluster.bare_options(2).force_new_cluster(value)).await;
-    assert_fails(nameless, ErrorKind::InvalidInput, "give each node its number");
+    let nameless = attempt(
+        &cluster,
+        2,
+        cluster.bare_options(2).force_new_cluster(value),
+    )
+    .await;
+    assert_fails(
+        nameless,
+        ErrorKind::InvalidInput,
+        "give each node its number",
+    );
 
     assert!(has(&force(&mut cluster, 2, &former).await, "x").await);
 }

@@ -5,7 +5,9 @@ use raft_rocks_grpc::{Consistency, ErrorKind, Node};
 use crate::admin::connect;
 use crate::cluster::{Cluster, wait_for};
 use crate::machine::{COUNTS, Counter};
-use crate::operator::{SHORT_TIMEOUT, raft_ids, wait_until_ready, wait_until_running, write};
+use crate::operator::{
+    SHORT_TIMEOUT, raft_id, raft_ids, wait_until_ready, wait_until_running, write,
+};
 use crate::steady::{assert_fails, hang, steady};
 
 async fn assert_not_ready(node: &Node<Counter>, reason: &str) {
@@ -18,13 +20,15 @@ async fn assert_not_ready(node: &Node<Counter>, reason: &str) {
 async fn wiped_node_is_ready_only_with_its_data_and_in_place_of_its_former_store() {
     let mut cluster = steady(3).formed().await;
     write(cluster.node(1), "x").await;
+    let former_id = raft_id(cluster.node(3));
     cluster.wipe(3).await;
 
     let node = cluster.start(3).await;
     assert_not_ready(&node, &cluster.addresses[&3]).await;
     wait_until_ready(&node).await;
 
-    assert_eq!(raft_ids(&node.status()), [1, 2, 4]);
+    assert_eq!(node.status().voters(), [1, 2, 3]);
+    assert!(!raft_ids(&node.status()).contains(&former_id));
     let rows = node.rows(Consistency::Local).await.unwrap();
     assert!(rows.get(COUNTS, "x").unwrap().is_some());
     connect(&cluster, 3).await.check_ready().await.unwrap();

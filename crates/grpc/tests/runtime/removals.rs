@@ -71,7 +71,10 @@ async fn removed_number_returns_by_an_invitation_but_not_with_its_old_store() {
 
     let tls = cluster.tls(Party::Node(4));
     let operator = AdminClient::connect(&cluster.addresses[&1], tls.as_ref()).await;
-    assert_eq!(operator.unwrap().status().await.unwrap().voters(), [1, 2, 3, 4]);
+    assert_eq!(
+        operator.unwrap().status().await.unwrap().voters(),
+        [1, 2, 3, 4]
+    );
 
     cluster.stop(4).await;
     cluster.start_with(9, cluster.options(4)).await;

@@ -82,11 +82,12 @@ async fn store_at_its_predecessors_address_replaces_it_without_a_wait() {
     let mut cluster = steady(3).formed().await;
     write(cluster.node(1), "x").await;
 
-    for (number, members) in [(3, [1, 2, 4]), (2, [1, 4, 5])] {
+    for number in [3, 2] {
+        let former_id = raft_id(cluster.node(number));
         cluster.wipe(number).await;
         let node = cluster.start(number).await;
         let status = wait_for(&node, |status| status.voters() == [1, 2, 3]).await;
-        assert_eq!(raft_ids(&status), members);
+        assert!(!raft_ids(&status).contains(&former_id), "{status:#?}");
     }
     assert!(has(cluster.node(2), "x").await);
 }

@@ -83,7 +83,11 @@ async fn init_succeeds_once_the_calling_cluster_is_stopped() {
     let mut cluster = cluster_with_one_seed().await;
     cluster.wipe(1).await;
     let node = cluster.start(1).await;
-    assert_fails(node.init().await, ErrorKind::AlreadyExists, "stop its nodes");
+    assert_fails(
+        node.init().await,
+        ErrorKind::AlreadyExists,
+        "stop its nodes",
+    );
 
     cluster.stop(2).await;
     cluster.stop(3).await;
@@ -133,7 +137,10 @@ async fn init_waits_for_the_server_of_the_application() {
 async fn nodes_ask_all_addresses_of_a_seed() {
     let mut cluster: Cluster = Cluster::new(3);
     let mut sockets = sockets(&cluster);
-    sockets.push(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), sockets[0].port()));
+    sockets.push(SocketAddr::new(
+        Ipv6Addr::LOCALHOST.into(),
+        sockets[0].port(),
+    ));
 
     for number in [1, 2] {
         let options = options_with_service(&cluster, number, &sockets);
