@@ -18,6 +18,7 @@ use proxy::Proxy;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::internal::peer::Frame;
+use raft_rocks_grpc::internal::peer::frame::Kind;
 use raft_rocks_grpc::internal::peer::peer_client::PeerClient;
 use raft_rocks_server::testing::{Server, command};
 use raft_rocks_testkit::environment::skip;
@@ -117,15 +118,9 @@ fn oversized_packet_is_refused() {
         let code = runtime.block_on(async {
             let channel = Endpoint::from_shared(url.clone()).unwrap();
             let mut client = PeerClient::new(channel.connect().await.unwrap());
-            let frame = Frame {
-                header: None,
-                envelope: vec![7; 9 << 20].into(),
-            };
-            client
-                .send(tokio_stream::iter([frame]))
-                .await
-                .unwrap_err()
-                .code()
+            let frame = Frame::from(Kind::Envelope(vec![7; 9 << 20].into()));
+            let response = client.send(tokio_stream::iter([frame])).await.unwrap();
+            response.into_inner().message().await.unwrap_err().code()
         });
         assert_eq!(code, Code::InvalidArgument);
     }
