@@ -335,11 +335,13 @@ impl Error {
     }
 
     /// Returns the index of a corrupt entry or snapshot. If several entries are affected, it is the
-    /// first one that the call could not read.
+    /// first one that the call could not read. After a failure of a `DurableNode`'s state machine,
+    /// it is the index of the command or snapshot.
     pub fn index(&self) -> Option<u64> {
         match &self.0 {
             Reason::BatchRefused { source, .. } => source.index(),
             Reason::Corruption { index, .. } => *index,
+            Reason::Machine { index, .. } => Some(*index),
             _ => None,
         }
     }

@@ -280,15 +280,16 @@ pub(crate) fn snapshot_record(db: &Db, group: u64) -> Result<Option<SnapshotReco
     read(db, group)
 }
 
-/// Returns the last index of a group's log, after a check of its bounds and its hard state.
+/// Returns the last index and the commit index of a group, after a check of its log's bounds and
+/// its hard state.
 #[cfg(feature = "tools")]
-pub(crate) fn last_index(db: &Db, group: u64) -> Result<u64> {
+pub(crate) fn last_index(db: &Db, group: u64) -> Result<LastIndex> {
     let first: FirstIndex = read_required(db, group)?;
     let last: LastIndex = read_required(db, group)?;
     check_bounds(group, &first, &last)?;
 
     read_required::<HardState>(db, group)?;
-    Ok(last.last_index)
+    Ok(last)
 }
 
 /// Returns the file that a group's snapshot record names.

@@ -19,10 +19,12 @@ pub(super) mod ownership;
 pub(super) mod rows;
 pub(super) mod tester;
 
+use std::any::Any;
 use std::io::{Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::context::Context;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, ErrorKind, Reason, Result};
 
 /// The result of a [`StateMachine`]. An error stops the node.
 ///
@@ -48,6 +50,9 @@ pub trait StateMachine {
     type Output;
 
     /// Applies a committed command. Every node must reach the same state with it.
+    ///
+    /// An error or a panic stops the node with an error that has the command's
+    /// [index](crate::Error::index).
     fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Self::Output>;
 
     /// Writes the whole state to `out`, which is buffered. Return the errors of `out`: after that
@@ -123,14 +128,37 @@ pub enum DataLocation {
 }
 
 /// Applies a command. A failed write of the context takes precedence over the machine's result.
+///
+/// A command that fails here usually fails on all members, and the operator has to find it. A panic
+/// and a refused call of the store therefore also become errors that name its index.
 pub(super) fn apply<M: StateMachine>(
     machine: &mut M,
     command: &[u8],
     context: &mut Context<'_>,
 ) -> Result<M::Output> {
-    let output = machine.apply(command, context);
+    const OP: &str = "apply the command";
+
+    // The node stops after any error, so it never uses a machine that a panic has left broken.
+    let output = catch_unwind(AssertUnwindSafe(|| machine.apply(command, context)))
+        .unwrap_or_else(|panic| Err(format!("it has panicked: {}", panic_text(&*panic)).into()));
     context.take_failure()?;
-    into_node_result(output, "apply the command", context.index())
+
+    let index = context.index();
+    match into_node_result(output, OP, index) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Err(Error(Reason::Machine {
+            op: OP,
+            index,
+            cause: error.into(),
+        })),
+        result => result,
+    }
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    match panic.downcast_ref::<String>() {
+        Some(text) => text,
+        None => panic.downcast_ref::<&str>().unwrap_or(&"no message"),
+    }
 }
 
 pub(super) fn snapshot(

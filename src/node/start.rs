@@ -2,8 +2,8 @@
 //!
 //! Each start checks that the store has the expected contents, brings the machine to the stored
 //! applied index, writes the node's [`Identity`], and applies the remaining committed entries.
-//! `bootstrap` also stores the initial snapshot. `force_new_cluster` also commits the whole log,
-//! and replaces the members.
+//! `bootstrap` also stores the initial snapshot. `force_new_cluster` has further steps; see
+//! [`force`].
 //!
 //! Invariants:
 //! 1. A store gets its identity atomically with, or after, all else that a restart needs. An
@@ -13,17 +13,18 @@
 //! 3. All arguments are checked before the first write.
 
 mod checks;
+mod force;
 
 use raft::RawNode;
-use raft::eraftpb::{ConfState, Entry, HardState};
+use raft::eraftpb::ConfState;
 
-use self::checks::{StoreContents, check_forced_start, check_start, new_identity};
+use self::checks::{StoreContents, check_start};
 use super::DurableNode;
 use super::calls::fuse::Fuse;
 use super::calls::requests::Requests;
 use super::diagnostics::events;
 use super::envelope::UNKNOWN_ORIGIN;
-use super::machine::applier::{Applier, is_conf_change, snapshot_metadata};
+use super::machine::applier::{Applier, snapshot_metadata};
 use super::machine::comparison::Comparison;
 use super::machine::ownership;
 use super::machine::{DataLocation, StateMachine};
@@ -32,7 +33,7 @@ use super::membership::data::{MembershipData, MembershipRecord};
 use super::membership::election::Election;
 use super::membership::handover::Departure;
 use super::membership::identity::Identity;
-use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
+use super::options::{NodeConfig, invalid_config};
 use super::ready::writes::PendingWrites;
 use super::replication::followers::Followers;
 use super::replication::pacing::Window;
@@ -155,87 +156,17 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::Corruption`]: a leader has [found](Self::step) that the store lacks
     ///   acknowledged entries. An older copy of the store that has met no such leader still starts.
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
-        let identity = check_start(&storage, &config, StoreContents::Node)?;
+        let mut identity = check_start(&storage, &config, StoreContents::Node)?;
         let applier = Applier::new(machine, &storage)?;
         if let Some(families) = &applier.families {
             ownership::check_upgrade(families, &identity)?;
         }
 
+        // An attempt to force a new cluster may have reached only the external data.
+        identity.check_not_forced(applier.known_commit(&storage))?;
+        identity.first_uncommitted_index = None;
+
         DurableNode::start(storage, config, applier, identity, "restart")
-    }
-
-    /// Forces a new cluster after the loss of a majority, with this node as its only member. The
-    /// store is that of a surviving member, or a [restored](crate::RaftStore::restore) backup.
-    /// `config` needs a new name of the cluster, and may have any id. Its
-    /// [`initial_membership_data`](NodeConfig::initial_membership_data), even if empty, replaces a
-    /// former value at a higher index.
-    ///
-    /// The machine gets every command of the log, also the uncommitted ones, whose clients may have
-    /// seen any outcome. **Commands that this store lacks are lost.** External data is not a part
-    /// of a backup, and has to be at an index within the log.
-    ///
-    /// The new cluster refuses the former members and any other forced cluster. Further nodes
-    /// [`join`](Self::join) it with empty stores.
-    ///
-    /// # Errors
-    /// The errors of the store and of the machine. After these and after a crash, retry the call.
-    /// Nothing was written after these errors:
-    /// - [`ErrorKind::NotFound`]: the store has no state.
-    /// - [`ErrorKind::Corruption`]: an SST file with data of the application is corrupt. Use the
-    ///   store of another member, or a backup.
-    /// - [`ErrorKind::InvalidInput`]: the store has this name of the cluster already. Or `config`,
-    ///   the store or the machine's data is invalid, as in [`restart`](Self::restart).
-    pub fn force_new_cluster(
-        storage: RaftMachineStorage,
-        config: NodeConfig,
-        machine: M,
-        _min_index: u64,
-    ) -> Result<Self> {
-        let mut identity = new_identity(&storage, &config)?;
-        let mut former_identity = check_forced_start(&storage, &config)?;
-        let former_data = MembershipData::load(&storage)?;
-        let applier = Applier::new(machine, &storage)?;
-        let mut state = resume_machine(&storage, &config, applier, &mut former_identity)?;
-
-        // Commit the whole log. It then contradicts the log of the former cluster, so the same
-        // write marks the store, which from now on refuses every other start.
-        former_identity.is_being_forced = true;
-        commit_all(&storage, &former_identity)?;
-
-        // The new membership data gets the last index, which must exceed that of the former data.
-        extend_log_past(&storage, former_data.index)?;
-        let end = storage.log_range().end;
-        log::debug!("node {} applies the entries before {end}", identity.node);
-
-        // Apply the commands with this node as the only member. The configuration changes in the
-        // log have no effect.
-        state.members = ConfState::from(([identity.node], []));
-        while state.index() + 1 < end {
-            let entries = storage.read_entries(state.index() + 1..end, APPLY_BYTES_MAX)?;
-            for run in entries.split_inclusive(is_conf_change) {
-                state.apply(run, |_, _| {})?;
-            }
-        }
-        state.make_durable()?;
-        log::warn!(
-            "node {} forms the new cluster {:?}",
-            identity.node,
-            identity.cluster
-        );
-
-        // Store the new identity, and delete the whole log in the same write. A joining node must
-        // get neither the former configuration changes nor a snapshot with the former members.
-        identity.origin = known_origin(crc32c::crc32c(&random_id()?));
-        identity.has_data_in_store = former_identity.has_data_in_store;
-        identity.has_data_in_memory = former_identity.has_data_in_memory;
-        identity.row_families = former_identity.row_families;
-        let batch = identity.batch(&storage).compact(end);
-        former_data
-            .replace_in(batch, end - 1, &config.initial_membership_data)
-            .write()?;
-
-        let state = AppliedState::new(&storage, &config, state.applier)?;
-        DurableNode::start_raft(storage, &config, state, identity, "force_new_cluster")
     }
 
     /// Brings the machine to the stored applied index, stores the identity, and starts the node.
@@ -260,6 +191,27 @@ impl<M: StateMachine> DurableNode<M> {
         state: AppliedState<M>,
         identity: Identity,
         kind: &str,
+    ) -> Result<Self> {
+        let mut node = DurableNode::apply_stored(storage, config, state, identity)?;
+
+        // The only voter of a group needs no other vote, so it need not wait for a timeout.
+        let raft = &node.raw.raft;
+        let is_sole_voter = node.election.is_electable(raft) && raft.prs().is_singleton();
+        if is_sole_voter {
+            node.raw.campaign().map_err(invalid_config)?;
+            node.followers.update_role(&mut node.raw.raft);
+        }
+
+        events::started(&node.raw.raft, kind);
+        Ok(node)
+    }
+
+    /// Creates the node, and applies the entries that are already committed.
+    fn apply_stored(
+        storage: RaftMachineStorage,
+        config: &NodeConfig,
+        state: AppliedState<M>,
+        identity: Identity,
     ) -> Result<Self> {
         // A `RowMachine` may have replaced a machine that wrote its own snapshots, so the stored
         // one may have a format that no follower can restore.
@@ -304,16 +256,6 @@ impl<M: StateMachine> DurableNode<M> {
         // `drop` stands in for the transport. The node has had no input yet, so it has no messages
         // to send.
         node.drain_readies(&mut drop)?;
-
-        // The only voter of a group needs no other vote, so it need not wait for a timeout.
-        let raft = &node.raw.raft;
-        let is_sole_voter = node.election.is_electable(raft) && raft.prs().is_singleton();
-        if is_sole_voter {
-            node.raw.campaign().map_err(invalid_config)?;
-            node.followers.update_role(&mut node.raw.raft);
-        }
-
-        events::started(&node.raw.raft, kind);
         Ok(node)
     }
 }
@@ -353,49 +295,4 @@ fn resume_machine<M: StateMachine>(
     identity.has_data_in_store = applier.is_in_store();
     identity.has_data_in_memory = Some(applier.location == DataLocation::Memory);
     AppliedState::new(storage, config, applier)
-}
-
-/// Commits the whole log by appending an empty entry of a new term, atomically with `identity`.
-/// That entry is later than any stored snapshot.
-fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<()> {
-    let end = storage.log_range().end;
-    let last_term = storage.term_at(end - 1)?;
-    let entry = empty_entry(end, last_term.max(storage.hard_state().term) + 1);
-
-    let mut hard_state = HardState::default();
-    hard_state.term = entry.term;
-    hard_state.commit = entry.index;
-
-    let entries = [entry];
-    identity
-        .batch(storage)
-        .append(&entries)
-        .set_hard_state(&hard_state)
-        .write()
-}
-
-/// Appends and commits empty entries until the last one is after `index`.
-///
-/// A snapshot can bring membership data from beyond the end of the log. The values of a forced
-/// cluster need higher indexes than that one.
-fn extend_log_past(storage: &RaftMachineStorage, index: u64) -> Result<()> {
-    const ENTRIES_PER_WRITE: u64 = 1 << 14;
-
-    let term = storage.hard_state().term;
-    let mut last = storage.log_range().end - 1;
-    while last <= index {
-        let first = last + 1;
-        last = index.min(last + ENTRIES_PER_WRITE) + 1;
-
-        let entries = Vec::from_iter((first..=last).map(|index| empty_entry(index, term)));
-        storage.batch().append(&entries).set_commit(last).write()?;
-    }
-    Ok(())
-}
-
-fn empty_entry(index: u64, term: u64) -> Entry {
-    let mut entry = Entry::default();
-    entry.index = index;
-    entry.term = term;
-    entry
 }

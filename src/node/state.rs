@@ -407,22 +407,6 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(snapshot_metadata(self.index, term, &self.members))
     }
 
-    /// Raises the stored applied index to the machine's index before it returns. If that takes a
-    /// snapshot, the call writes it on this thread, and a full disk is an error.
-    pub(super) fn make_durable(&mut self) -> Result<()> {
-        if self
-            .applier
-            .try_store_applied_index(&self.storage, &self.members)?
-        {
-            return Ok(());
-        }
-
-        let snapshot =
-            self.applier
-                .stage_snapshot(&self.storage, &self.metadata()?, &Attempt::default())?;
-        self.applier.store_snapshot(&self.storage, snapshot)
-    }
-
     /// Starts a job if the machine can freeze its state, and otherwise stores a snapshot at once.
     /// Discards a redundant snapshot first. The caller must have checked `may_snapshot`.
     fn begin_snapshot(&mut self) -> Result<()> {

@@ -129,6 +129,21 @@ impl<'a> Batch<'a> {
         self
     }
 
+    /// Replaces the whole log by a snapshot whose data is prepared already.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn install(mut self, snapshot: IncomingSnapshot) -> Self {
+        self.write.rare_parts().install = Some(Box::new(snapshot));
+        self
+    }
+
+    /// Replaces the whole log as a snapshot with `metadata` would, but stores no snapshot. The
+    /// caller must know that its state machine's data is durable without one.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn skip_to(mut self, metadata: &raft::eraftpb::SnapshotMetadata) -> Self {
+        self.write.rare_parts().discard = Some(metadata.index);
+        self.install(IncomingSnapshot::inline(metadata, &[]))
+    }
+
     /// Adds the first configuration of the group. The write fails with [`ErrorKind::AlreadyExists`]
     /// if the group has a configuration or a log.
     pub(super) fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {

@@ -21,10 +21,11 @@ impl View {
 
         for group in self.groups()? {
             if let Some(identity) = self.identity(group)? {
-                let last_index = self.with_db(|db| recovery::last_index(db, group))?;
+                let last = self.with_db(|db| recovery::last_index(db, group))?;
                 let store_id = self.with_db(|db| db.records.store_id())?;
+                identity.check_not_forced(last.commit)?;
                 identity.check_store(&store_id)?;
-                identity.check_complete(last_index)?;
+                identity.check_complete(last.last_index)?;
             }
         }
         Ok(())

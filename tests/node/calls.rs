@@ -17,6 +17,7 @@ use raft_rocks_testkit::{fail_wal_writes, small_files};
 use crate::common::logging::warnings;
 use crate::common::{assert_refused, entry, hard_state};
 use crate::harness::counters::{Machine, PLACES, Place};
+use crate::harness::running::Running;
 use crate::harness::setup::CLUSTER;
 use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, REQUEST_TIMEOUT_TICKS};
 
@@ -544,9 +545,8 @@ fn change_that_would_lose_the_majority_is_refused() {
     cluster.change(RemoveNode, 3);
 }
 
-/// A follower's machine panics at index 5, the third of 11 commands. The caller catches the panic,
-/// as tokio does for a task. The follower must refuse all work, and have all 11 commands after a
-/// restart.
+/// A follower's machine panics at index 5, the third of 11 commands. The follower must name that
+/// index, refuse all work, and have all 11 commands after a restart.
 ///
 /// Regression: the follower skipped its remaining committed entries, and served reads without them.
 #[test]
@@ -562,17 +562,37 @@ fn panic_of_the_machine_stops_the_node_until_a_restart() {
             cluster.node(1).propose("x").unwrap();
         }
 
-        catch_unwind(AssertUnwindSafe(|| cluster.settle())).unwrap_err();
+        // The cluster runs without the follower, whose error the harness would not accept.
+        let Some(Running::Durable(mut follower, _)) = cluster.member(2).running.take() else {
+            unreachable!()
+        };
+        let error = (0..10).find_map(|_| {
+            for envelope in cluster.output(1) {
+                match envelope.to() {
+                    2 => follower.step(envelope).unwrap(),
+                    _ => cluster.node(3).step(envelope).unwrap(),
+                }
+            }
+            let mut responses = cluster.output(3);
+            follower.storage().sync().unwrap();
+            let result = follower.handle_readies(|envelope| responses.push(envelope));
+            for response in responses {
+                cluster.node(1).step(response).unwrap();
+            }
+            result.err()
+        });
+        assert_eq!(error.as_ref().unwrap().index(), Some(5));
+        assert_refused(Err::<(), _>(error.unwrap()), Failed, "a planned panic");
 
         let heartbeat = cluster.heartbeat(1, 2);
-        let follower = cluster.node(2);
         follower.tick();
         follower.read();
         assert_refused(follower.step(heartbeat), Failed, "panic");
         assert_refused(follower.handle_readies(drop), Failed, "panic");
 
+        drop(follower);
         cluster.start(2, Node::restart).unwrap();
-        cluster.tick(&[1], 2 * HEARTBEAT_TICKS);
+        cluster.wait_seconds(1);
         assert_eq!(cluster.count(2), 11, "{place:?}");
     }
 }

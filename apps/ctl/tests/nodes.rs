@@ -20,6 +20,8 @@ use raft_rocks_testkit::{small_files, tamper};
 const FAMILY: &str = "rows";
 /// The number of commands in the store of [`make_store`].
 const COMMANDS: u8 = 20;
+/// The microseconds since 1970, in the year 2027.
+const CLOCK: u64 = 1_800_000_000_000_000;
 
 /// Stores each command as the key of a row.
 struct Rows;
@@ -108,9 +110,18 @@ fn assert_needs_forced_cluster(store: &Path) {
 
     let storage = open(store).group(0).unwrap();
     let config = NodeConfig::new("next", 1);
-    assert_works(DurableNode::force_new_cluster(storage, config, Rows, 0).unwrap());
+    assert_works(DurableNode::force_new_cluster(storage, config, Rows, CLOCK).unwrap());
     let doctor = on(store, &["doctor"]);
     assert!(doctor.stdout.contains("The store is sound"), "{doctor}");
+
+    // No command may take time for each index that the new cluster has skipped.
+    assert_eq!(on(store, &["dump"]).code, 0);
+    let first_index = keys::meta(0, keys::Meta::FirstIndex);
+    tamper(store, |db| db.delete(&first_index).unwrap());
+    let repaired = on(store, &["repair", "--yes"]);
+    assert_eq!(repaired.code, 0, "{repaired}");
+    let storage = open(store).group(0).unwrap();
+    assert!(storage.log_range().start > CLOCK);
 }
 
 /// Regression: `doctor` said that the node can start, and nothing named the forced cluster.

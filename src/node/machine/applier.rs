@@ -9,6 +9,9 @@
 //!
 //! A restore to the store takes several writes, and the last one sets [`RESTORED_RECORD`]. If a
 //! crash interrupts the restore, the next start finds that record outdated and restores again.
+//!
+//! A forced cluster *jumps* to a higher index with the same state. External data records that index
+//! only with a later command or sync, so the store notes the jump in [`JUMP_RECORD`].
 
 use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 
@@ -26,10 +29,14 @@ use crate::storage::{Batch, RaftMachineStorage};
 /// The metadata record with the index of the last snapshot that the data in the store contains.
 pub(crate) const RESTORED_RECORD: &str = "durable-node/restored";
 
+/// The metadata record with the index of external data before the last jump, and the index after.
+const JUMP_RECORD: &str = "durable-node/jump";
+
 /// A state machine, and the log index that its data has reached.
 ///
 /// Invariants:
-/// 1. After any crash, the data or the stored snapshot reaches the stored applied index.
+/// 1. After any crash, the data or the stored snapshot reaches the stored applied index, or the
+///    data is at the index from which the log has jumped to it.
 /// 2. Data in the store is incomplete only if the stored snapshot is at the applied index, and
 ///    [`RESTORED_RECORD`] does not name it.
 pub(in crate::node) struct Applier<M> {
@@ -93,6 +100,16 @@ impl<M: StateMachine> Applier<M> {
         self.location == DataLocation::Store
     }
 
+    /// Returns the last index that is known to be committed. External data can be ahead of the
+    /// stored commit index, which needs no sync.
+    pub(in crate::node) fn known_commit(&self, storage: &RaftMachineStorage) -> u64 {
+        self.index.max(storage.hard_state().commit)
+    }
+
+    fn is_external(&self) -> bool {
+        matches!(self.location, DataLocation::External { .. })
+    }
+
     /// Brings the data to the stored applied index at a start. `was_in_store` says whether the
     /// previous start kept its data in the store.
     pub(in crate::node) fn resume(
@@ -100,8 +117,14 @@ impl<M: StateMachine> Applier<M> {
         storage: &RaftMachineStorage,
         was_in_store: bool,
     ) -> Result<()> {
+        let applied = storage.applied_index();
+        if self.is_external()
+            && storage.metadata(JUMP_RECORD)? == Some(encode_jump(self.index, applied))
+        {
+            self.index = applied;
+        }
+
         if self.is_in_store() && was_in_store {
-            let applied = storage.applied_index();
             let restored_index = storage.metadata(RESTORED_RECORD)?;
 
             // An interrupted restore leaves a snapshot at the applied index that the record does
@@ -296,8 +319,7 @@ impl<M: StateMachine> Applier<M> {
         }
 
         // External data that the machine can sync needs no snapshot to survive a crash.
-        let is_external = matches!(self.location, DataLocation::External { .. });
-        let is_synced = is_external && machine::sync(&mut self.machine, self.index)?;
+        let is_synced = self.is_external() && machine::sync(&mut self.machine, self.index)?;
         self.size.compaction_needs_snapshot = !is_synced;
 
         if is_synced {
@@ -305,6 +327,33 @@ impl<M: StateMachine> Applier<M> {
         }
         Ok(is_synced)
     }
+
+    /// Deletes the whole log, which must be applied, and lets the state continue at `target`. The
+    /// write is atomic with `batch`, and has a snapshot only if the data is not durable without.
+    pub(in crate::node) fn jump(
+        &mut self,
+        storage: &RaftMachineStorage,
+        target: &SnapshotMetadata,
+        batch: Batch<'_>,
+    ) -> Result<()> {
+        let batch = if self.is_in_store() {
+            batch.skip_to(target)
+        } else if self.is_external() && machine::sync(&mut self.machine, self.index)? {
+            let jump = encode_jump(self.index, target.index);
+            batch.skip_to(target).put_metadata(JUMP_RECORD, jump)
+        } else {
+            batch.install(self.stage_snapshot(storage, target, &Attempt::default())?)
+        };
+        batch.write()?;
+
+        self.index = target.index;
+        self.size.bytes = storage.snapshot_bytes();
+        Ok(())
+    }
+}
+
+fn encode_jump(from: u64, to: u64) -> Vec<u8> {
+    [from.to_be_bytes(), to.to_be_bytes()].concat()
 }
 
 pub(in crate::node) fn snapshot_metadata(

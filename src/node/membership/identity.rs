@@ -76,9 +76,6 @@ pub(crate) struct Identity {
     /// Whether the machine of the last start kept its data in the store.
     #[prost(bool, tag = "5")]
     pub has_data_in_store: bool,
-    /// Whether `force_new_cluster` has changed the log, which is no longer that of this cluster.
-    #[prost(bool, tag = "6")]
-    pub is_being_forced: bool,
     /// An index that the node has acknowledged and this store lacks, if a leader has proved that.
     #[prost(uint64, optional, tag = "7")]
     pub lost_index: Option<u64>,
@@ -92,6 +89,10 @@ pub(crate) struct Identity {
     /// repair must not discard the snapshot of such a machine.
     #[prost(bool, optional, tag = "10")]
     pub has_data_in_memory: Option<bool>,
+    /// The first index that was not known to be committed when `force_new_cluster` began. Once the
+    /// machine's durable data has reached it, the store no longer belongs to this cluster.
+    #[prost(uint64, optional, tag = "11")]
+    pub first_uncommitted_index: Option<u64>,
 }
 
 impl Identity {
@@ -121,19 +122,32 @@ impl Identity {
         Ok(())
     }
 
-    /// Refuses a store whose forced cluster is incomplete, or whose present `store_id` differs from
-    /// the id in this record. Such a store can lack entries or votes that the cluster relies on.
+    /// Refuses a store whose present `store_id` differs from the id in this record. Such a store
+    /// can lack entries or votes that the cluster relies on.
     pub(crate) fn check_store(&self, store_id: &[u8]) -> Result<()> {
-        let reason = if self.is_being_forced {
-            "its forced cluster is incomplete; repeat DurableNode::force_new_cluster"
-        } else if self.store_id != store_id {
-            "it is a restored copy, or was repaired with a loss, and can lack votes; use \
-             DurableNode::join with a new id and an empty directory, or \
-             DurableNode::force_new_cluster if the cluster is lost"
-        } else {
-            return Ok(());
-        };
-        Err(Error::invalid("store", reason))
+        if self.store_id != store_id {
+            let reason = "it is a restored copy, or was repaired with a loss, and can lack votes; \
+                          use DurableNode::join with a new id and an empty directory, or \
+                          DurableNode::force_new_cluster if the cluster is lost";
+            return Err(Error::invalid("store", reason));
+        }
+        Ok(())
+    }
+
+    /// Refuses a store that an incomplete `force_new_cluster` has taken out of this cluster.
+    /// `commit` is the last index that the store or the machine's data takes for committed.
+    pub(crate) fn check_not_forced(&self, commit: u64) -> Result<()> {
+        if self
+            .first_uncommitted_index
+            .is_some_and(|index| index <= commit)
+        {
+            let reason = "its forced cluster is incomplete, and its data may have commands that \
+                          the former cluster has not committed; repeat \
+                          DurableNode::force_new_cluster, or replace the node under a new id if \
+                          the former cluster has a leader";
+            return Err(Error::invalid("store", reason));
+        }
+        Ok(())
     }
 
     /// Refuses a store that is known to lack acknowledged entries. Its vote could elect a leader

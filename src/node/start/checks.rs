@@ -7,7 +7,7 @@ use crate::storage::RaftMachineStorage;
 
 /// Checks that the store can form the new cluster of `config`, and returns its former identity.
 ///
-/// The store of a plain `RawNode` has no identity, and yields the default one.
+/// The store of a plain `RawNode` has no identity. It gets one that allows no other start.
 pub(super) fn check_forced_start(
     storage: &RaftMachineStorage,
     config: &NodeConfig,
@@ -33,7 +33,10 @@ pub(super) fn check_forced_start(
     // as soon as a joining node needs a snapshot.
     storage.store().scrub_application()?;
 
-    Ok(stored.unwrap_or_default())
+    Ok(stored.unwrap_or(Identity {
+        first_uncommitted_index: Some(0),
+        ..Identity::default()
+    }))
 }
 
 /// The contents of a store, which decide how its node has to start. The variants are ordered from
@@ -83,6 +86,7 @@ pub(super) fn check_start(
     let requested_identity = new_identity(storage, config)?;
     let stored = stored_identity(storage)?;
     if let Some(stored) = &stored {
+        stored.check_not_forced(storage.hard_state().commit)?;
         stored.check(&requested_identity)?;
         stored.check_complete(storage.log_range().end - 1)?;
     }

@@ -47,6 +47,14 @@ impl Shared {
     }
 }
 
+/// A full disk must not excuse a check that has panicked within `apply`.
+fn assert_no_machine_error(error: &(dyn std::error::Error + 'static)) {
+    let cause = error
+        .downcast_ref()
+        .and_then(raft_rocks::Error::machine_error);
+    assert!(cause.is_none(), "{error}");
+}
+
 pub struct Member {
     id: u64,
     /// `None` for a node that joins.
@@ -105,6 +113,11 @@ impl Member {
         let mut machine = Machine::open(self.setup.place, self.data.clone(), self.setup.ballast);
         machine.can_freeze = self.setup.can_freeze;
         machine
+    }
+
+    /// Deletes the external data of a stopped node.
+    pub fn lose_data(&self) {
+        let _ = fs::remove_file(&self.data);
     }
 
     /// Returns the configuration of a running node.
@@ -205,6 +218,7 @@ impl Member {
             }
             Some(Err(error)) => {
                 assert!(self.is_disk_full, "node {id} does not start: {error}");
+                assert_no_machine_error(&*error);
                 self.shared.count("refused starts");
                 self.close();
             }
@@ -349,6 +363,7 @@ impl Member {
                     .downcast_ref()
                     .is_some_and(raft_rocks::Error::is_fatal);
                 assert!(self.is_disk_full && is_fatal, "node {}: {error}", self.id);
+                assert_no_machine_error(&*error);
                 self.shared.count("failed writes");
                 self.running = None;
 

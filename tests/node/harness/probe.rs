@@ -34,6 +34,8 @@ pub struct Probe {
     synced: Cell<Option<Synced>>,
     /// The number of stop points that the running node still passes.
     points_left: Cell<Option<u32>>,
+    /// Whether the node has stopped. It turns a stop within `apply` into an error.
+    has_stopped: Cell<bool>,
 }
 
 impl Probe {
@@ -45,6 +47,7 @@ impl Probe {
             reported,
             synced,
             points_left,
+            has_stopped: Cell::new(false),
         })
     }
 
@@ -71,8 +74,10 @@ impl Probe {
         let result = catch_unwind(AssertUnwindSafe(calls));
         logging::listen(|_| {});
         *points = self.points_left.take();
+        let has_stopped = self.has_stopped.take();
         match result {
             Err(panic) if !panic.is::<Stopped>() => resume_unwind(panic),
+            _ if has_stopped => None,
             result => result.ok(),
         }
     }
@@ -100,9 +105,11 @@ impl Probe {
         }
 
         if let Some(left) = self.points_left.take() {
-            let left = left.checked_sub(1);
-            self.points_left
-                .set(left.or_else(|| resume_unwind(Box::new(Stopped))));
+            if left == 0 {
+                self.has_stopped.set(true);
+                resume_unwind(Box::new(Stopped));
+            }
+            self.points_left.set(Some(left - 1));
         }
     }
 
