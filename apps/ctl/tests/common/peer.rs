@@ -84,6 +84,10 @@ impl Admin for Service {
         Ok(Response::new(response))
     }
 
+    async fn check_ready(&self, _: Request<Empty>) -> Reply<Empty> {
+        unused()
+    }
+
     async fn init(&self, _: Request<Empty>) -> Reply<Empty> {
         unused()
     }
