@@ -59,6 +59,7 @@ use self::membership::data::MembershipRecord;
 use self::membership::election::Election;
 use self::membership::handover::{self, Departure};
 use self::membership::identity::Identity;
+use self::membership::roll_call::RollCall;
 use self::ready::writes::PendingWrites;
 use self::replication::followers::Followers;
 use self::replication::reorder::EarlyAppends;
@@ -132,6 +133,8 @@ pub struct DurableNode<M: StateMachine> {
     stall: Stall,
     writes: PendingWrites,
     departure: Departure,
+    /// The change of the voters that this leader holds.
+    roll_call: Option<RollCall>,
     /// The size of the largest command that fits in an envelope.
     command_bytes_max: u64,
     /// The entries that are committed but not applied yet. Between two calls this is empty, unless
@@ -159,6 +162,9 @@ impl<M: StateMachine> DurableNode<M> {
                 .tick(&node.raw.raft, &node.state.applier.digests);
 
             node.election.tick(&mut node.raw, &mut node.followers);
+            if let Some(roll_call) = &mut node.roll_call {
+                roll_call.tick(&mut node.raw.raft);
+            }
             Ok(())
         });
     }
@@ -230,6 +236,11 @@ impl<M: StateMachine> DurableNode<M> {
     /// Several pairs pass through a joint configuration, and the request succeeds after its end.
     /// Keep the removed nodes running until then. A leader that loses its vote hands over.
     ///
+    /// The leader holds a change of the voters until a majority of the future voters has answered a
+    /// new heartbeat, so later commands can precede it in the log. The request ends as `Dropped` if
+    /// that takes an election timeout, if the leader steps down or begins a handover meanwhile, or
+    /// if it then has reached `max_uncommitted_size`.
+    ///
     /// # Errors
     /// Nothing was proposed after these errors:
     /// - [`ErrorKind::NotLeader`], [`ErrorKind::Failed`]: as in [`propose`](Self::propose).
@@ -273,14 +284,44 @@ impl<M: StateMachine> DurableNode<M> {
         context: Vec<u8>,
     ) -> Result<RequestId> {
         guards::check_is_leader(&self.raw.raft)?;
+        if self.roll_call.is_some() {
+            return Err(Error::busy("an earlier configuration change is incomplete"));
+        }
 
         let raft = &self.raw.raft;
-        let change = changes::validate(raft, &self.followers, self.members(), changes, context)?;
-        check_entry_size("changes", change.size(), self.command_bytes_max)?;
+        let valid = changes::validate(raft, &self.followers, self.members(), changes, context)?;
+        check_entry_size("changes", valid.change.size(), self.command_bytes_max)?;
         self.departure.check_not_begun()?;
+        if raft.lead_transferee.is_some() {
+            return Err(Error::busy("it is handing over"));
+        }
 
-        guards::propose_change(&mut self.raw, change)?;
-        Ok(self.requests.add_proposal(&self.raw.raft))
+        let keeps_voters = valid.voters == self.members().voters;
+        if keeps_voters || valid.voters == [raft.id] {
+            guards::propose_change(&mut self.raw, valid.change)?;
+            return Ok(self.requests.add_proposal(&self.raw.raft));
+        }
+
+        let context = self.requests.unique_context();
+        self.roll_call = Some(RollCall::begin(&mut self.raw.raft, valid, context));
+        Ok(self.requests.add_held_change())
+    }
+
+    /// Proposes or drops the held change, once its roll call has a result.
+    fn end_roll_call(&mut self) {
+        let raft = &self.raw.raft;
+        let has_result = |call: &mut RollCall| call.has_failed(raft) || call.has_majority();
+        let Some(roll_call) = self.roll_call.take_if(has_result) else {
+            return;
+        };
+
+        let is_proposed = !roll_call.has_failed(raft)
+            && guards::propose_change(&mut self.raw, roll_call.into_change()).is_ok();
+        if is_proposed {
+            self.requests.propose_held_change(&self.raw.raft);
+        } else {
+            self.requests.drop_held_change();
+        }
     }
 
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or

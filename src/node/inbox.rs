@@ -165,10 +165,16 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Passes a message to raft-rs by way of `Followers::step`. Also keeps the membership data that
-    /// comes with a snapshot, and notices when a joined node has caught up for the first time.
+    /// comes with a snapshot, notes the answer to a roll call, and notices when a joined node has
+    /// caught up for the first time.
     fn step_raft(&mut self, message: Message, sender_report: Report) {
         self.membership_data.receive(&message);
+        if let Some(roll_call) = &mut self.roll_call {
+            roll_call.receive(&message);
+        }
+
         self.followers.step(&mut self.raw, message, sender_report);
         self.election.first_catch_up.update(&self.raw.raft);
+        self.end_roll_call();
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! - [`identity`] binds a store to one node and one cluster, and refuses the messages of others.
 //! - [`changes`] checks a configuration change before the leader proposes it.
+//! - [`roll_call`] holds a change of the voters until a majority of the future ones has answered.
 //! - [`data`] replicates the application's data about the members, such as their addresses.
 //! - [`election`] decides when this node may vote and campaign.
 //! - [`handover`] passes the lead to another voter.
@@ -15,6 +16,7 @@ pub(super) mod data;
 pub(super) mod election;
 pub(super) mod handover;
 pub(crate) mod identity;
+pub(super) mod roll_call;
 
 /// The index of the snapshot with which each initial member begins.
 pub(super) const BOOTSTRAP_INDEX: u64 = 1;

@@ -152,6 +152,7 @@ impl<M: StateMachine> DurableNode<M> {
         self.election
             .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
         self.hand_over_if_disk_is_unfit();
+        self.end_roll_call();
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.

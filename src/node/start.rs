@@ -244,6 +244,7 @@ impl<M: StateMachine> DurableNode<M> {
             stall: Stall::default(),
             writes: PendingWrites::default(),
             departure: Departure::default(),
+            roll_call: None,
             command_bytes_max: config.command_bytes_max(),
             unapplied_entries: Vec::new(),
             fuse: Fuse::default(),

@@ -118,7 +118,7 @@ fn nodes_can_be_stopped_as_soon_as_they_have_lost_their_votes() {
     ];
     for (voters, changes) in cases {
         let mut cluster = Cluster::new(voters, Place::Memory);
-        let change = cluster.node(1).change_members(changes).unwrap();
+        let change = cluster.begin_change(changes);
         let proposal = cluster.node(1).propose("x").unwrap();
 
         assert_eq!(
@@ -141,7 +141,7 @@ fn nodes_can_be_stopped_as_soon_as_they_have_lost_their_votes() {
 /// that would tell node 2 of this commit. Returns the cluster and the pending change.
 fn remove_leader_without_its_commit() -> (Cluster, RequestId) {
     let mut cluster = Cluster::new(2, Place::Memory);
-    let change = cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
+    let change = cluster.begin_change(&[(RemoveNode, 1)]);
     let index = cluster.node(1).status().last_index;
     cluster.lose(move |envelope| envelope.message().commit >= index);
     cluster.settle();
@@ -183,7 +183,7 @@ fn removal_that_the_others_do_not_confirm_is_unknown() {
 #[test]
 fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
     let mut cluster = Cluster::new(2, Place::Memory);
-    cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
+    cluster.begin_change(&[(RemoveNode, 1)]);
 
     // The entry reaches node 2, its acknowledgement node 1, and the commit index node 2.
     (0..3).for_each(|_| assert!(cluster.exchange()));

@@ -26,11 +26,11 @@ fn data(cluster: &mut Cluster, id: u64) -> MembershipData {
 
 /// Lets node 1 complete a change with data, and returns the new value.
 fn change(cluster: &mut Cluster, changes: &[(ConfChangeType, u64)], text: &str) -> MembershipData {
+    let index = cluster.node(1).status().last_index + 1;
     let request = cluster
         .node(1)
         .change_members_with_data(changes, text)
         .unwrap();
-    let index = cluster.node(1).status().last_index;
     cluster.tick(&[1], 5 * HEARTBEAT_TICKS);
     assert_eq!(cluster.outcome(request), Some(Outcome::MembersChanged));
 

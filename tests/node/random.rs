@@ -53,7 +53,7 @@ const INTERVAL_LEN: usize = 16;
 const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 22;
+const KINDS_OF_EVENTS: usize = 23;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {

@@ -2,8 +2,8 @@
 //!
 //! - A proposal is identified by the term and index of its entry. It succeeds when the node applies
 //!   that entry, and is dropped when the applied entries prove that it was replaced.
-//! - A configuration change begins as a proposal. If its entry enters a joint configuration, the
-//!   request keeps waiting until the group has left that configuration.
+//! - A configuration change becomes a proposal, perhaps after the leader has held it. If its entry
+//!   enters a joint configuration, the request keeps waiting until the group has left that.
 //! - A read waits for the response to a `ReadIndex` request, which names a commit index, and then
 //!   for the machine to reach that index. One such request serves all earlier reads.
 //! - A handover waits until the node reports its result.
@@ -77,7 +77,8 @@ struct PendingRead {
 ///
 /// Invariants:
 /// 1. A request ends once.
-/// 2. A proposal is `Dropped` only if the applied entries prove that it is never committed.
+/// 2. A proposal is `Dropped` only if it has no entry, or the applied entries prove that its entry
+///    is never committed.
 /// 3. A read is confirmed only by a `ReadIndex` request that this start of the node has made after
 ///    the read.
 pub(in crate::node) struct Requests<T> {
@@ -90,6 +91,8 @@ pub(in crate::node) struct Requests<T> {
     /// The tick at which the last proposal succeeded.
     last_success_tick: u64,
     proposals: VecDeque<PendingProposal>,
+    /// The configuration change that has no entry yet.
+    held_change: Option<PendingRequest>,
     /// The configuration change whose entry is applied, but whose joint configuration has not
     /// ended.
     change: Option<PendingRequest>,
@@ -110,6 +113,7 @@ impl<T> Requests<T> {
             election_ticks: election_ticks as u64,
             last_success_tick: 0,
             proposals: VecDeque::new(),
+            held_change: None,
             change: None,
             handovers: Vec::new(),
             reads: VecDeque::new(),
@@ -139,13 +143,37 @@ impl<T> Requests<T> {
     /// Registers a request for the entry that this leader has just appended to its log.
     pub(in crate::node) fn add_proposal<S: Storage>(&mut self, raft: &Raft<S>) -> RequestId {
         let request = self.new_request();
+        self.push_proposal(request, raft);
+        request.id
+    }
+
+    fn push_proposal<S: Storage>(&mut self, request: PendingRequest, raft: &Raft<S>) {
         self.proposals.push_back(PendingProposal {
             request,
             term: raft.term,
             index: raft.raft_log.last_index(),
             disk_ticks: 0,
         });
+    }
+
+    /// Registers a request that waits for `propose_held_change` or `drop_held_change`.
+    pub(in crate::node) fn add_held_change(&mut self) -> RequestId {
+        let request = self.new_request();
+        self.held_change = Some(request);
         request.id
+    }
+
+    /// Lets the held change wait for the entry that this leader has just appended to its log.
+    pub(in crate::node) fn propose_held_change<S: Storage>(&mut self, raft: &Raft<S>) {
+        if let Some(request) = self.held_change.take() {
+            self.push_proposal(request, raft);
+        }
+    }
+
+    pub(in crate::node) fn drop_held_change(&mut self) {
+        if let Some(request) = self.held_change.take() {
+            self.ended.push((request.id, Outcome::Dropped));
+        }
     }
 
     pub(in crate::node) fn add_read(&mut self) -> RequestId {
@@ -314,11 +342,13 @@ impl<T> Requests<T> {
     }
 
     /// Returns the context for a new `ReadIndex` request, which serves all reads so far.
-    ///
-    /// The context consists of the random bytes of this start, and a number above those of the
-    /// reads.
     pub(in crate::node) fn next_read_index_context(&mut self) -> Vec<u8> {
         self.is_read_index_due = false;
+        self.unique_context()
+    }
+
+    /// Returns the random bytes of this start, and a number above those of all earlier requests.
+    pub(in crate::node) fn unique_context(&mut self) -> Vec<u8> {
         let number = self.next_number();
         [&self.start[..], &number.to_be_bytes()].concat()
     }

@@ -9,6 +9,13 @@ use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
 use crate::node::replication::followers::Followers;
 
+/// A configuration change that the leader may propose.
+pub(in crate::node) struct ValidChange {
+    pub change: ConfChangeV2,
+    /// The voters after the change, in ascending order.
+    pub voters: Vec<u64>,
+}
+
 /// Builds a configuration change from pairs of action and node id, or refuses the pairs.
 ///
 /// `DurableNode::change_members` lists the reasons for a refusal. `context` is empty unless the
@@ -19,7 +26,7 @@ pub(in crate::node) fn validate<S: Storage>(
     members: &ConfState,
     changes: &[(ConfChangeType, u64)],
     context: Vec<u8>,
-) -> Result<ConfChangeV2> {
+) -> Result<ValidChange> {
     let invalid = |reason: &str| Err(Error::invalid("changes", reason));
     // `has_pending_conf` is also true on a new leader until it has applied the entries of earlier
     // terms. Only a joint configuration has outgoing voters.
@@ -54,7 +61,7 @@ pub(in crate::node) fn validate<S: Storage>(
     // Compute the future voters. The `Changer` works on a copy of the configuration, and only its
     // joint change accepts any number of pairs.
     let auto_leave = true;
-    let voters = match Changer::new(raft.prs()).enter_joint(auto_leave, &change.changes) {
+    let mut voters = match Changer::new(raft.prs()).enter_joint(auto_leave, &change.changes) {
         Ok((configuration, _)) if !changes.is_empty() => configuration.to_conf_state().voters,
         _ => return invalid("they are empty or remove all voters; keep at least one voter"),
     };
@@ -68,7 +75,8 @@ pub(in crate::node) fn validate<S: Storage>(
         ));
     }
 
-    Ok(change)
+    voters.sort_unstable();
+    Ok(ValidChange { change, voters })
 }
 
 /// Returns the configuration change in an entry, or `None` for a normal or undecodable entry. A
@@ -103,7 +111,7 @@ pub(in crate::node) fn majority_knows_commit<S: Storage>(
 }
 
 /// Returns whether `condition` holds for a majority of `voters`.
-fn is_majority(voters: &[u64], condition: impl Fn(u64) -> bool) -> bool {
+pub(super) fn is_majority(voters: &[u64], condition: impl Fn(u64) -> bool) -> bool {
     voters.iter().filter(|id| condition(**id)).count() >= raft::majority(voters.len())
 }
 

@@ -16,6 +16,11 @@ pub enum Request {
         index: u64,
         term: u64,
     },
+    /// A configuration change that has no entry yet. The log ended before `index` at the request.
+    HeldChange {
+        index: u64,
+        term: u64,
+    },
     /// `committed` is the last entry that any node knew to be committed at the start of the read.
     Read {
         committed: u64,
@@ -68,7 +73,7 @@ pub fn is_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
-/// Returns the membership data for the change with this index and term.
+/// Returns the membership data for a change that is requested at this index and term.
 pub fn membership_value(index: u64, term: u64) -> Vec<u8> {
     format!("value {index} of term {term}").into()
 }
@@ -122,9 +127,10 @@ impl History {
         };
 
         // The context is the last field of an encoded change.
-        let value = membership_value(entry.index, entry.term);
-        if changed.is_ok() && data.ends_with(&value) {
-            self.membership_values.insert(entry.index, value);
+        let value_start = data.windows(6).rposition(|bytes| bytes == b"value ");
+        if let Some(start) = value_start.filter(|_| changed.is_ok()) {
+            self.membership_values
+                .insert(entry.index, data[start..].into());
         }
         self.configurations
             .extend(changed.map(|members| (entry.index, sorted(members))));
@@ -285,7 +291,7 @@ impl History {
         outcome: &Outcome<(u64, u64)>,
         applied: u64,
     ) -> &'static str {
-        use Request::{Handover, Proposal, Read};
+        use Request::{Handover, HeldChange, Proposal, Read};
 
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
@@ -309,6 +315,7 @@ impl History {
                 };
                 (is_replaced, "dropped proposals")
             }
+            (HeldChange { .. }, Outcome::Dropped) => (true, "dropped changes"),
             (Handover { term }, Outcome::HandedOver) => {
                 (self.entries[&applied].term > *term, "handovers")
             }

@@ -454,6 +454,17 @@ impl Cluster {
         request
     }
 
+    /// Lets node 1 request a configuration change, and exchanges messages until it has appended the
+    /// entry. No other node has that entry yet.
+    pub fn begin_change(&mut self, changes: &[(ConfChangeType, u64)]) -> RequestId {
+        let last_index = self.node(1).status().last_index;
+        let request = self.node(1).change_members(changes).unwrap();
+        while self.node(1).status().last_index == last_index {
+            assert!(self.exchange(), "the leader keeps holding the change");
+        }
+        request
+    }
+
     /// Lets node 1 complete a configuration change. A few heartbeats follow the proposal, so that a
     /// new member can catch up.
     pub fn change(&mut self, action: ConfChangeType, id: u64) {

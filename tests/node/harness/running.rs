@@ -117,9 +117,13 @@ impl Running {
         match self {
             // An injected fault can fail the step. The next `handle_readies` then fails too, and
             // `Member` checks that error.
-            Durable(node, _) => node
-                .step(envelope)
-                .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}")),
+            Durable(node, requests) => {
+                node.step(envelope)
+                    .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}"));
+                requests
+                    .values_mut()
+                    .for_each(|request| notice_entry(request, node));
+            }
             // raft-rs alone confirms reads wrongly if the network repeats messages.
             Plain(..) if envelope.message().get_msg_type() == MessageType::MsgReadIndex => {}
             Plain(node, ..) => drop(node.raw.step(envelope.into_plain())),
@@ -138,7 +142,15 @@ impl Running {
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) {
         match self {
             Durable(node, requests) => {
-                requests.extend(proposal(change_with_some_data(node, changes), node))
+                let Status {
+                    last_index, term, ..
+                } = node.status();
+                if let Some((id, _)) = proposal(change_with_some_data(node, changes), node) {
+                    let index = last_index + 1;
+                    let mut request = Request::HeldChange { index, term };
+                    notice_entry(&mut request, node);
+                    requests.insert(id, request);
+                }
             }
             Plain(node, ..) => {
                 let (action, id) = changes[0];
@@ -196,6 +208,18 @@ impl Running {
                 Ok(Vec::new())
             }
         }
+    }
+}
+
+/// Turns a held change into a proposal if the leader has appended its entry.
+fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
+    let raft = &node.raw().raft;
+    if let Request::HeldChange { index, term } = *request
+        && raft.term == term
+        && raft.pending_conf_index >= index
+    {
+        let index = raft.pending_conf_index;
+        *request = Request::Proposal { index, term };
     }
 }
 
