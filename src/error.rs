@@ -247,7 +247,8 @@ impl Error {
 
             Reason::Corruption { .. }
             | Reason::AcknowledgedWritesLost { .. }
-            | Reason::NodeLostEntries { .. } => ErrorKind::Corruption,
+            | Reason::NodeLostEntries { .. }
+            | Reason::NodeDiverged { .. } => ErrorKind::Corruption,
 
             Reason::Compacted { .. } => ErrorKind::Compacted,
             Reason::GroupDestroyed { .. } => ErrorKind::GroupDestroyed,
@@ -309,6 +310,19 @@ impl Error {
     /// corruption.
     pub fn is_corruption(&self) -> bool {
         self.kind() == ErrorKind::Corruption
+    }
+
+    /// Returns whether a `DurableNode` has stopped, or refuses to restart, because its log
+    /// contradicts its cluster. The kind is `Corruption`, but the files are intact: this store or
+    /// others are older copies.
+    ///
+    /// Never discard such a store automatically, because it may have the only copy of acknowledged
+    /// writes. It still serves for a backup and for a forced cluster.
+    pub fn is_divergence(&self) -> bool {
+        matches!(
+            self.0,
+            Reason::NodeLostEntries { .. } | Reason::NodeDiverged { .. }
+        )
     }
 
     /// Returns whether a full disk or quota is the cause. This is always true for the kind
@@ -1064,8 +1078,9 @@ pub enum Reason {
 
     /// The leader has an acknowledgement of entries that the store lacks.
     #[error(
-        "this node (Raft id {id}) has acknowledged entry {commit}, but its log ends at {last}: the store is new, an older copy, \
-         or that of another group; correct the path and the addresses, or replace the node under a new Raft id"
+        "this node (Raft id {id}) has acknowledged entry {commit}, but its log ends at {last} without it: the store is new, an older copy, \
+         or that of another group; correct the path and the addresses, or else keep the store, which may have the only copy of some \
+         writes, and replace the node under a new Raft id"
     )]
     NodeLostEntries {
         /// The node.
@@ -1074,6 +1089,20 @@ pub enum Reason {
         last: u64,
         /// The commit index in the leader's heartbeat.
         commit: u64,
+    },
+
+    /// A working majority has another history than the store.
+    #[error(
+        "this node (Raft id {id}) has another history than the majority: {evidence}; some stores were put back from older copies, \
+         and this one may have the only copy of acknowledged writes, so back it up; then either replace this node under a new \
+         Raft id, which gives up those writes, or stop all members and force a new cluster on this store, which gives up the \
+         majority's writes since the copies"
+    )]
+    NodeDiverged {
+        /// The node.
+        id: u64,
+        /// The leader, and its message that Raft rules out.
+        evidence: String,
     },
 
     /// An error has stopped a `DurableNode`, although the store itself could continue.

@@ -43,6 +43,7 @@ mod space;
 mod start;
 mod state;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::task::Waker;
 
@@ -61,6 +62,7 @@ use self::membership::handover::{self, Departure};
 use self::membership::identity::Identity;
 use self::membership::roll_call::RollCall;
 use self::ready::writes::PendingWrites;
+use self::replication::disputes::Disputes;
 use self::replication::followers::Followers;
 use self::replication::reorder::EarlyAppends;
 use self::replication::stall::Stall;
@@ -131,6 +133,7 @@ pub struct DurableNode<M: StateMachine> {
     receiver: SnapshotReceiver,
     space: NodeSpace,
     stall: Stall,
+    disputes: Disputes,
     writes: PendingWrites,
     departure: Departure,
     /// The change of the voters that this leader holds.
@@ -156,6 +159,7 @@ impl<M: StateMachine> DurableNode<M> {
             node.space.tick(&node.raw.raft);
             node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);
+            node.disputes.tick(node.raw.raft.election_timeout());
             node.departure.tick();
             node.writes.tick(&node.raw.raft);
             node.comparison
@@ -178,8 +182,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one. It stops
     ///   at a snapshot whose version or families its [`RowMachine`] does not know, and keeps its
     ///   rows.
-    /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
-    ///   its store lacks. The node has stopped and refuses to restart; replace it under a new id.
+    /// - [`ErrorKind::Corruption`]: the store lacks entries that this node has acknowledged, or a
+    ///   working majority has another history; see [`Error::is_divergence`]. The node has stopped
+    ///   and refuses to restart. Keep its store, which may have the only copy of some writes.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         self.guarded(|node| {
             node.identity.admit(&envelope, node.raw.store())?;
@@ -536,6 +541,7 @@ impl<M: StateMachine> DurableNode<M> {
             followers: self.followers.status(raft),
             compared_intervals: self.comparison.compared_intervals,
             differences: self.comparison.differences(),
+            disputed: BTreeSet::from_iter(self.disputes.leaders().chain(self.followers.disputed())),
         }
     }
 

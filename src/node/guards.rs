@@ -1,7 +1,7 @@
 //! Guards against the panics and omissions of raft-rs 0.7.
 
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
-use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole};
+use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole, Storage};
 
 use crate::error::{Error, Reason, Result};
 use crate::storage::RaftMachineStorage;
@@ -73,12 +73,39 @@ pub(super) fn step_down(raft: &mut Raft<RaftMachineStorage>) {
 ///
 /// A leader limits the commit index in a heartbeat to the entries that the receiver has
 /// acknowledged. If that index is beyond the receiver's log, acknowledged entries are missing, and
-/// raft-rs would panic at the message.
+/// raft-rs would panic at the message. If the receiver has an entry of another term there, raft-rs
+/// would commit it. Only a `DurableNode` names the term.
 pub(super) fn proves_lost_entries(raft: &Raft<RaftMachineStorage>, message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgHeartbeat
-        && message.to == raft.id
-        && message.term >= raft.term
-        && message.commit > raft.raft_log.last_index()
+    if message.get_msg_type() != MessageType::MsgHeartbeat || message.term < raft.term {
+        return false;
+    }
+
+    let log = &raft.raft_log;
+    let has_other_entry = message.commit > log.committed
+        && message.commit_term > 0
+        && !log.match_term(message.commit, message.commit_term);
+    message.commit > log.last_index() || has_other_entry
+}
+
+/// Passes a message to raft-rs, and keeps the node's term from falling behind its commit index.
+///
+/// raft-rs takes a commit index from a request for a pre-vote, but not the sender's term. The node
+/// could then know of a commit that the leader of its own term rightly contradicts, and would
+/// acknowledge that entry to this leader.
+pub(super) fn step<S: Storage>(raw: &mut RawNode<S>, message: Message) {
+    let previous_commit = raw.raft.raft_log.committed;
+    let is_pre_vote = message.get_msg_type() == MessageType::MsgRequestPreVote;
+    // A request for a pre-vote has the term after its sender's.
+    let sender_term = message.term.saturating_sub(1);
+
+    // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault of the
+    // caller.
+    let _ = raw.step(message);
+
+    let raft = &mut raw.raft;
+    if is_pre_vote && raft.raft_log.committed > previous_commit && sender_term > raft.term {
+        raft.become_follower(sender_term, INVALID_ID);
+    }
 }
 
 /// Returns whether a follower accepts a probe at an index that it has acknowledged before. raft-rs

@@ -1,13 +1,15 @@
 //! The way of a received envelope to raft-rs.
 //!
 //! The node drops the messages that raft-rs would mishandle or that do not fit on the disk, keeps
-//! the appends that arrive early, and collects the chunks of a snapshot.
+//! the appends that arrive early, and collects the chunks of a snapshot. It stops if a message
+//! proves that its store does not have the history of its cluster.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
+use super::replication::disputes::Verdict;
 use super::replication::reorder::skip_committed;
 use super::space::restore_size;
 use super::{DurableNode, guards};
@@ -30,6 +32,7 @@ impl<M: StateMachine> DurableNode<M> {
             Some(header) => {
                 if let Some(snapshot) =
                     self.receive_transfer(envelope.message, &header, sender_report)?
+                    && self.check_history(&snapshot)?
                 {
                     self.step_raft(snapshot, sender_report);
                 }
@@ -95,20 +98,40 @@ impl<M: StateMachine> DurableNode<M> {
         }
     }
 
-    /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
+    /// Returns whether a message agrees with this node's history, so that raft-rs may get it.
     ///
-    /// Fails if the message proves that this node has lost acknowledged entries, or if the check of
-    /// the disk space fails for another reason than a full disk.
-    fn receive_message(&mut self, mut message: Message, sender_report: Report) -> Result<()> {
-        let raft = &self.raw.raft;
-        if guards::proves_lost_entries(raft, &message) {
-            self.identity.record_loss(raft.store(), message.commit);
-
-            // After `record_loss`, this check fails with the error that stops the node.
-            let last_index = raft.store().log_range().end - 1;
-            return self.identity.check_complete(last_index);
+    /// Fails if the message proves that this node has lost acknowledged entries, or that a working
+    /// majority has another history. The store records either, and refuses each restart.
+    fn check_history(&mut self, message: &Message) -> Result<bool> {
+        let raft = &mut self.raw.raft;
+        match self.disputes.judge(raft, message) {
+            Verdict::Accept if guards::proves_lost_entries(raft, message) => {
+                self.identity.lost_index = Some(message.commit);
+            }
+            Verdict::Accept => return Ok(true),
+            Verdict::Ignore => {
+                self.followers.update_role(raft);
+                return Ok(false);
+            }
+            Verdict::Stop { evidence } => self.identity.divergence = Some(evidence),
         }
 
+        // With either finding, the check fails with the error that stops the node.
+        self.identity.record_finding(raft.store());
+        let last_index = raft.store().log_range().end - 1;
+        self.identity.check_history(last_index).map(|()| false)
+    }
+
+    /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
+    ///
+    /// Fails as `check_history`, or if the check of the disk space fails for another reason than a
+    /// full disk.
+    fn receive_message(&mut self, mut message: Message, sender_report: Report) -> Result<()> {
+        if !self.check_history(&message)? {
+            return Ok(());
+        }
+
+        let raft = &self.raw.raft;
         if !self.space.admit_message(raft, &mut self.state, &message)? {
             return Ok(());
         }
@@ -117,14 +140,6 @@ impl<M: StateMachine> DurableNode<M> {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
                 if !self.election.may_vote(raft, &message) =>
-            {
-                return Ok(());
-            }
-
-            // Drop a response to an entry beyond this node's log. A leader never shortens its log
-            // within its term, so it cannot have sent that entry.
-            MessageType::MsgAppendResponse
-                if message.term == raft.term && message.index > raft.raft_log.last_index() =>
             {
                 return Ok(());
             }
@@ -147,6 +162,11 @@ impl<M: StateMachine> DurableNode<M> {
                 return Ok(());
             }
 
+            // A follower with another history would serve the read from its own data, if that is
+            // beyond the leader's index. Any other follower needs the leader's entry anyway.
+            MessageType::MsgReadIndex if !self.followers.will_vote(raft, message.from) => {
+                return Ok(());
+            }
             MessageType::MsgReadIndex => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }

@@ -140,6 +140,7 @@ impl<M: StateMachine> DurableNode<M> {
         // Try to apply entries even if there is no Ready. A departing leader delays a committed
         // change, and an acknowledgement or a tick can end that delay without causing a Ready.
         while self.prepare_ready() || self.apply_committed()? {
+            self.followers.review_messages(&mut self.raw.raft);
             let ready = self.raw.ready();
             self.handle_ready(ready, send)?;
         }

@@ -8,10 +8,12 @@
 //! - [`flow`] decides which entries one follower gets next, and when to send them again.
 //! - [`pacing`] has the window and the timeout of a link, for entries and for snapshots.
 //! - [`catch_up`] decides for how long the leader keeps entries for a member that lags.
+//! - [`disputes`] finds a leader with another history, and decides which side stops.
 //! - [`stall`] notices that the entries reach no majority.
 //! - [`reorder`] is the follower's side, which keeps the appends that arrive too early.
 
 pub(super) mod catch_up;
+pub(super) mod disputes;
 mod flow;
 pub(super) mod followers;
 pub(super) mod pacing;

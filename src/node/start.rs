@@ -35,6 +35,7 @@ use super::membership::handover::Departure;
 use super::membership::identity::Identity;
 use super::options::{NodeConfig, invalid_config};
 use super::ready::writes::PendingWrites;
+use super::replication::disputes::Disputes;
 use super::replication::followers::Followers;
 use super::replication::pacing::Window;
 use super::replication::reorder::EarlyAppends;
@@ -153,8 +154,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: `config` is invalid. Or the store belongs to another node or
     ///   cluster, to an earlier server or to openraft, is a restored copy, does not match the
     ///   machine's data, or uses [`SnapshotPayload::Reference`].
-    /// - [`ErrorKind::Corruption`]: a leader has [found](Self::step) that the store lacks
-    ///   acknowledged entries. An older copy of the store that has met no such leader still starts.
+    /// - [`ErrorKind::Corruption`]: the node has [found](Self::step) that the store contradicts its
+    ///   cluster. An older copy of the store still starts until a leader has exposed it.
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let mut identity = check_start(&storage, &config, StoreContents::Node)?;
         let applier = Applier::new(machine, &storage)?;
@@ -242,6 +243,7 @@ impl<M: StateMachine> DurableNode<M> {
             receiver: SnapshotReceiver::new(config.chunk_bytes(), window),
             space: NodeSpace::default(),
             stall: Stall::default(),
+            disputes: Disputes::default(),
             writes: PendingWrites::default(),
             departure: Departure::default(),
             roll_call: None,

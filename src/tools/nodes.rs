@@ -15,7 +15,7 @@ impl View {
     /// # Errors
     /// Returns the error that the restart would give: the store is a backup, its id is not the one
     /// that a node has recorded, a forced cluster is incomplete, or a node has recorded that it
-    /// lost acknowledged entries.
+    /// lost acknowledged entries or has diverged from its cluster.
     pub fn check_restart(&self) -> Result<()> {
         check_restored(&self.dir)?;
 
@@ -25,7 +25,7 @@ impl View {
                 let store_id = self.with_db(|db| db.records.store_id())?;
                 identity.check_not_forced(last.commit)?;
                 identity.check_store(&store_id)?;
-                identity.check_complete(last.last_index)?;
+                identity.check_history(last.last_index)?;
             }
         }
         Ok(())

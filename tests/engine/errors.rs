@@ -101,6 +101,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::FollowersFull { nodes: vec![2, 3] }), NOTHING),
         (Error(Reason::Machine { op: "apply the command", index: 9, cause: "permission denied".into() }), "the entry or snapshot, and perhaps parts of a restore, but no change of a failed command"),
         (Error(Reason::NodeLostEntries { id: 2, last: 0, commit: 9 }), NOTHING),
+        (Error(Reason::NodeDiverged { id: 2, evidence: text("node 1 leads term 3, but so does node 2") }), "a record that refuses each restart"),
         (Error(Reason::NodeFailed { source: Error(Reason::Io { op: "write", path: path(), source: full() }).into() }), "the earlier writes of the call"),
         (Error(Reason::NodeStopped { cause: text("the first error") }), NOTHING),
         (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),

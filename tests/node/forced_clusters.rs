@@ -284,6 +284,10 @@ fn failure_at_a_committed_command_leaves_the_store_in_its_cluster() {
         batch.set_commit(index).write().unwrap();
         drop(storage);
 
+        // The leader has not sent these entries, which only a later term cannot know.
+        cluster.start(leader, Node::restart).unwrap();
+        cluster.wait_until(|cluster| cluster.leader().is_some());
+
         cluster.setup.config.cluster = "new".to_owned();
         force_with_bug(&mut cluster, index);
 
@@ -291,7 +295,7 @@ fn failure_at_a_committed_command_leaves_the_store_in_its_cluster() {
         cluster.start(1, Node::restart).unwrap();
         assert_eq!(cluster.node(1).members().learners, [4]);
         assert_eq!(cluster.node(1).membership_data().bytes, b"four");
-        cluster.propose(leader);
+        cluster.propose(cluster.leader().unwrap());
         cluster.wait_until(|cluster| cluster.count(1) == 2);
     }
 }

@@ -25,6 +25,7 @@ mod catch_ups;
 mod changes;
 mod checks;
 mod digests;
+mod divergence;
 mod elections;
 mod envelopes;
 mod flow;

@@ -14,6 +14,12 @@
 //! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a
 //! range.
 //!
+//! Some messages arrive again much later, also after restarts and in later terms. No node may take
+//! them for the sign of another history.
+//!
+//! In every second run, one node then forces a new cluster with a jump of its index, sometimes
+//! twice. Further nodes join that cluster under the same faults.
+//!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
 use std::collections::BTreeMap;
@@ -31,7 +37,7 @@ use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::member::{Member, Shared};
-use crate::harness::network::{Links, is_chunk};
+use crate::harness::network::{Links, Network, is_chunk};
 use crate::harness::running::Running;
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
 use crate::harness::{Cluster, TICK};
@@ -39,10 +45,14 @@ use crate::harness::{Cluster, TICK};
 const ELECTION_TICKS: usize = 6;
 /// The length of the phase with faults in each run.
 const FAULT_TICKS: usize = 150;
+/// The length of the phase with faults in a forced cluster.
+const FORCED_FAULT_TICKS: usize = 60;
+/// The microseconds since 1970, in the year 2027.
+const CLOCK: u64 = 1_800_000_000_000_000;
 /// The time that the group gets to recover after the faults. It must exceed the longest pause
 /// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds of `make test`. One of them has rows, and the last one is a regression.
+/// The seeds of `make test`. One of them has rows.
 const BRIEF_ROUND: [u64; 3] = [1, 30, 2146];
 /// The seeds of `make check`. Three of them have rows, and one has the default sizes.
 const THOROUGH_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
@@ -53,7 +63,7 @@ const INTERVAL_LEN: usize = 16;
 const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 23;
+const KINDS_OF_EVENTS: usize = 28;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -65,6 +75,8 @@ struct Run {
     /// The length of the longest command. A command is also the name of its counter, so a long one
     /// can make the snapshots so large that the store keeps them in files.
     long_len: usize,
+    /// Copies of delivered messages, which can arrive again at any time.
+    echoes: Vec<Envelope>,
 }
 
 /// Draws the options for a run whose longest command has `long_len` bytes.
@@ -115,6 +127,7 @@ fn step_and_check_digests(node: &mut Running, received: Vec<Envelope>, shared: &
 
     if let Some((before, after)) = before.zip(node.status()) {
         assert_eq!(after.differences, [], "false alarm on node {}", after.id);
+        assert!(after.disputed.is_empty(), "false dispute: {after:?}");
         for _ in before.compared_intervals..after.compared_intervals {
             shared.count(COMPARED_INTERVALS);
         }
@@ -142,6 +155,7 @@ impl Run {
             has_faults: true,
             isolation_ticks: 0,
             long_len,
+            echoes: Vec::new(),
         };
         for id in &initial_members {
             run.create(*id, Some(&initial_members));
@@ -233,6 +247,11 @@ impl Run {
         let committed = self.cluster.shared.history().committed();
         self.any_member().input(|node| node.read(committed));
 
+        if let Some(echo) = self.rng.choice(&self.echoes) {
+            self.cluster.network().put_back(echo.clone());
+            self.cluster.shared.count("echoes");
+        }
+
         if self.isolation_ticks == 1 {
             self.cluster.cut_off(&[]);
         }
@@ -299,6 +318,10 @@ impl Run {
         let arrived = self.cluster.network().receive(id);
         let mut received = Vec::new();
         for envelope in arrived {
+            if self.fault(10) {
+                self.echoes.push(envelope.clone());
+            }
+
             let is_delayed = self.fault(8);
             if is_delayed || self.fault(30) {
                 self.cluster.network().put_back(envelope.clone());
@@ -366,6 +389,48 @@ impl Run {
         }
     }
 
+    fn run_faults(&mut self, ticks: usize) {
+        self.has_faults = true;
+        for _ in 0..ticks {
+            self.disturb();
+            self.tick();
+        }
+    }
+
+    /// Lets a random node with a state force a new cluster, and deletes all other nodes.
+    fn force_new_cluster(&mut self, name: &str, min_index: u64) {
+        let mut ids = self.ids();
+        self.rng.shuffle(&mut ids);
+        let mut survivor = None;
+        for id in ids {
+            self.cluster.member(id).crash();
+            self.cluster.stop(id);
+            let has_state = !self.cluster.storage(id).conf_state().voters.is_empty();
+            if survivor.is_none() && has_state {
+                survivor = Some(id);
+            } else {
+                self.cluster.lose_store(id);
+                self.cluster.members.remove(&id).unwrap().lose_data();
+            }
+        }
+
+        // The nodes would refuse the messages of the former cluster.
+        let links = self.cluster.network().links;
+        *self.cluster.network() = Network::default();
+        self.cluster.network().links = links;
+        self.echoes.clear();
+
+        self.cluster.setup.config.cluster = name.to_owned();
+        let member = self.cluster.member(survivor.unwrap());
+        member.force_new_cluster(name, min_index);
+        let event = match member.setup.place {
+            Place::Memory => "jumps in memory",
+            Place::Store | Place::Rows => "jumps in the store",
+            Place::File | Place::UnsyncedFile => "jumps with external data",
+        };
+        self.cluster.shared.count(event);
+    }
+
     /// Checks that no message was too large, and that few were repeated. A single unlucky message
     /// can dominate a short run, so the bound allows for a few more copies of the largest state.
     fn check_traffic(&self) {
@@ -403,11 +468,13 @@ impl Run {
             .values_mut()
             .for_each(Member::end_faults);
 
+        let first_index = self.cluster.shared.history().committed() + 1;
         for ticks in 1..=RECOVERY_TICKS {
             self.tick();
             let history = self.cluster.shared.history();
-            let last = history.entries.values().find(|e| e.data == LAST_COMMAND);
-            let last = last.map(|entry| entry.index);
+            let mut entries = history.entries.range(first_index..);
+            let last = entries.find(|(_, entry)| entry.data == LAST_COMMAND);
+            let last = last.map(|(index, _)| *index);
             drop(history);
             let Some(last) = last else {
                 self.propose(LAST_COMMAND.to_vec());
@@ -452,11 +519,8 @@ impl Run {
 /// Runs one cluster, and returns the numbers of its events and the ticks of its recovery.
 fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     let mut run = Run::bootstrap(seed);
-    for _ in 0..FAULT_TICKS {
-        run.disturb();
-        run.tick();
-    }
-    let ticks = run.recover();
+    run.run_faults(FAULT_TICKS);
+    let mut ticks = run.recover();
     run.check_traffic();
     run.complete_intervals();
 
@@ -468,7 +532,23 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
             "other entries"
         });
     }
-    (shared.events.take(), ticks)
+
+    if run.rng.bool() {
+        // Further faults leave uncommitted entries in the survivor's log.
+        for jump in 1..=run.rng.u64(1..=2) {
+            let ticks = run.rng.usize(..20);
+            run.run_faults(ticks);
+            run.force_new_cluster(&format!("forced {jump}"), jump * CLOCK);
+        }
+        run.run_faults(FORCED_FAULT_TICKS);
+        ticks = ticks.max(run.recover());
+
+        let members = run.configuration();
+        for _ in 1..members.voters.len() + members.learners.len() {
+            run.cluster.shared.count("joins after a jump");
+        }
+    }
+    (run.cluster.shared.events.take(), ticks)
 }
 
 fn nodes_survive_random_faults(effort: Effort) {

@@ -1,5 +1,6 @@
 //! The status of a node, for operators and for the routing of clients.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use raft::{Raft, StateRole, Storage};
@@ -50,6 +51,9 @@ pub struct Status {
     /// The members whose digests have differed from this node's while it led, by ascending id. Each
     /// stays listed until it is removed or this node restarts.
     pub differences: Vec<Difference>,
+    /// The members that this node ignores, because their logs have another history than its own.
+    /// Some stores are then older copies, and the side without a majority stops.
+    pub disputed: BTreeSet<u64>,
 }
 
 /// The finding that the same commands have made different changes on a member and on this node.

@@ -93,6 +93,9 @@ pub(crate) struct Identity {
     /// machine's durable data has reached it, the store no longer belongs to this cluster.
     #[prost(uint64, optional, tag = "11")]
     pub first_uncommitted_index: Option<u64>,
+    /// The evidence that a working majority has another history, if the node has found any.
+    #[prost(string, optional, tag = "12")]
+    pub divergence: Option<String>,
 }
 
 impl Identity {
@@ -150,29 +153,27 @@ impl Identity {
         Ok(())
     }
 
-    /// Refuses a store that is known to lack acknowledged entries. Its vote could elect a leader
-    /// that lacks them too. `last` is the last index of its log.
-    pub(crate) fn check_complete(&self, last: u64) -> Result<()> {
-        let Some(commit) = self.lost_index else {
-            return Ok(());
-        };
-
-        Err(Error(Reason::NodeLostEntries {
-            id: self.node,
-            last,
-            commit,
-        }))
+    /// Refuses a store that is known to lack acknowledged entries, or to have another history than
+    /// its cluster. Its vote could elect a wrong leader. `last` is the last index of its log.
+    pub(crate) fn check_history(&self, last: u64) -> Result<()> {
+        let id = self.node;
+        if let Some(commit) = self.lost_index {
+            return Err(Error(Reason::NodeLostEntries { id, last, commit }));
+        }
+        if let Some(evidence) = self.divergence.clone() {
+            return Err(Error(Reason::NodeDiverged { id, evidence }));
+        }
+        Ok(())
     }
 
-    /// Records that the store lacks the acknowledged entry `index`, so that no supervisor can
-    /// restart the node. A failure is only logged, so that the caller still reports the loss.
-    pub(in crate::node) fn record_loss(&mut self, storage: &RaftMachineStorage, index: u64) {
-        self.lost_index = Some(index);
-
+    /// Stores this record with a new `lost_index` or `divergence`, so that no supervisor can
+    /// restart the node. A failure is only logged, so that the caller still reports the finding.
+    pub(in crate::node) fn record_finding(&self, storage: &RaftMachineStorage) {
         let result = self.batch(storage).write().and_then(|()| storage.sync());
         if let Err(error) = result {
             log::error!(
-                "node {} cannot record that it has lost entries: {error}; do not restart it",
+                "node {} cannot record that its log contradicts its cluster: {error}; do not \
+                 restart it",
                 self.node
             );
         }

@@ -12,11 +12,13 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, RawNode, StateRole, Storage};
 
 use super::catch_up::{CatchUp, NeededIndexes};
+use super::disputes::describe_leader;
 use super::flow::{Flow, allow_messages};
 use super::pacing::Window;
 use crate::error::{Error, Reason, Result};
 use crate::node::diagnostics::status::FollowerStatus;
 use crate::node::envelope::{Report, SpaceFor, TransferHeader};
+use crate::node::guards;
 use crate::node::membership::BOOTSTRAP_INDEX;
 use crate::node::options::MESSAGE_BYTES;
 use crate::node::snapshot::sender::SnapshotSender;
@@ -38,9 +40,38 @@ struct Follower {
     log_lag: Lag,
     /// The time by which the follower's applied index is behind the commit index.
     apply_lag: Lag,
+    /// The highest index that the follower can have from this leader or an earlier one.
+    sent_index: u64,
+    /// An index beyond `sent_index` that the follower has claimed. Its log has another history
+    /// then, and its responses do not count for the rest of the term.
+    false_index: Option<u64>,
 }
 
 impl Follower {
+    /// Returns whether the follower's responses count, after a check of this one.
+    fn check_response(&mut self, response: &Message) -> bool {
+        let is_acknowledgement =
+            response.get_msg_type() == MessageType::MsgAppendResponse && !response.reject;
+        let mut claimed_index = response.commit;
+        if is_acknowledgement {
+            claimed_index = claimed_index.max(response.index);
+        }
+
+        if claimed_index > self.sent_index && self.false_index.is_none() {
+            log::error!(
+                "node {} ignores a follower with another history: node {} has an entry \
+                 {claimed_index}, but can have got none after {} in term {}; some stores are older \
+                 copies, and the side without a majority will stop; keep all stores",
+                response.to,
+                response.from,
+                self.sent_index,
+                response.term
+            );
+            self.false_index = Some(claimed_index);
+        }
+        self.false_index.is_none()
+    }
+
     /// Records that the follower is live, and keeps the report that came with its message.
     fn record_response(&mut self, report: Report) {
         // The timeout has grown while the full follower dropped entries. Retry soon, now that it
@@ -197,6 +228,8 @@ impl Followers {
                 acknowledgement_order: 0,
                 log_lag: Lag::new(raft.raft_log.committed),
                 apply_lag: Lag::new(raft.raft_log.committed),
+                sent_index: raft.raft_log.last_index(),
+                false_index: None,
             });
         }
     }
@@ -288,6 +321,10 @@ impl Followers {
             && self.term == Some(message.term)
             && let Some(follower) = self.by_id.get_mut(&message.from)
         {
+            if !follower.check_response(&message) {
+                return;
+            }
+
             follower.record_response(sender_report);
             if kind == MsgAppendResponse {
                 if !message.reject && message.index > matched_index(&raw.raft, message.from) {
@@ -304,13 +341,43 @@ impl Followers {
                 follower.flow.step_heartbeat_response(raw, message);
             }
         } else {
-            // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
-            // of the caller.
-            let _ = raw.step(message);
+            guards::step(raw, message);
 
             // Unlike the responses above, this message may have changed the term or the role.
             self.update_role(&mut raw.raft);
         }
+    }
+
+    /// Records the entries in the messages that raft-rs has queued, and completes its heartbeats.
+    /// Call it before each Ready, which takes these messages.
+    pub(in crate::node) fn review_messages<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        let mut messages = std::mem::take(&mut raft.msgs);
+        for message in &mut messages {
+            if self.term != Some(message.term) {
+                continue;
+            }
+            let Some(follower) = self.by_id.get_mut(&message.to) else {
+                continue;
+            };
+
+            let last_index = match message.get_msg_type() {
+                MessageType::MsgAppend => message.index + message.entries.len() as u64,
+                MessageType::MsgSnapshot => message.get_snapshot().get_metadata().index,
+                MessageType::MsgHeartbeat => {
+                    describe_leader(message, raft, follower.false_index);
+                    continue;
+                }
+                _ => continue,
+            };
+            follower.sent_index = follower.sent_index.max(last_index);
+        }
+        raft.msgs = messages;
+    }
+
+    /// Returns the followers that have claimed an entry which this leader had not sent.
+    pub(in crate::node) fn disputed(&self) -> impl Iterator<Item = u64> {
+        let followers = self.by_id.iter();
+        followers.filter_map(|(id, follower)| follower.false_index.and(Some(*id)))
     }
 
     /// Records a follower's request for a chunk, which must be of the current term.

@@ -75,7 +75,7 @@ fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
 }
 
 /// Checks that `config` is valid, and that the store has the `expected` contents, belongs to no
-/// other node, and is not known to lack acknowledged entries.
+/// other node, and is not known to contradict its cluster.
 ///
 /// Returns the stored identity, or at a first start the identity that `config` describes.
 pub(super) fn check_start(
@@ -88,7 +88,7 @@ pub(super) fn check_start(
     if let Some(stored) = &stored {
         stored.check_not_forced(storage.hard_state().commit)?;
         stored.check(&requested_identity)?;
-        stored.check_complete(storage.log_range().end - 1)?;
+        stored.check_history(storage.log_range().end - 1)?;
     }
 
     let has_raft_state = storage.hard_state().term > 0

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
-use raft_rocks::node::{MembershipData, Outcome};
+use raft_rocks::node::{MembershipData, Outcome, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftMessage};
 
 use super::counters::{Counters, RESET, RESET_FROM};
@@ -95,6 +95,27 @@ impl History {
             promises: BTreeMap::new(),
             applied_changes: BTreeMap::new(),
         }
+    }
+
+    /// Returns the history of a cluster that node `id` has forced. `storage` is its store after the
+    /// jump, and `former_entries` are all entries that the store had or had applied before.
+    pub fn forced(id: u64, former_entries: Vec<Entry>, storage: &RaftMachineStorage) -> Self {
+        let mut start = Entry::default();
+        start.index = storage.log_range().start - 1;
+        start.term = storage.term_at(start.index).unwrap();
+
+        let mut history = History::new(&[id]);
+        history.membership_values.insert(start.index, Vec::new());
+        let entries = former_entries.into_iter().chain([start]);
+        history
+            .entries
+            .extend(entries.map(|entry| (entry.index, entry)));
+
+        // The start replaces a former value, but stores none if there was none.
+        if stored_node(storage).unwrap().unwrap().membership_data.index == 0 {
+            history.membership_values.pop_last();
+        }
+        history
     }
 
     pub fn members_at(&self, index: u64) -> &ConfState {

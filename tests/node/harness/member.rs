@@ -77,6 +77,10 @@ pub struct Member {
     sync: Option<(RunningSync, Duration)>,
     /// The number of stop points (see [`Probe`]) after which the node stops.
     pub stops_after: Option<u32>,
+    /// Whether the test expects that nodes may stop because they contradict their cluster.
+    pub may_diverge: bool,
+    /// The error with which the node has stopped in that case.
+    pub divergence: Option<raft_rocks::Error>,
     pub dir: PathBuf,
     /// The file of external data.
     data: PathBuf,
@@ -98,6 +102,8 @@ impl Member {
             sync_time: Duration::ZERO,
             sync: None,
             stops_after: None,
+            may_diverge: false,
+            divergence: None,
             dir: root.join(id.to_string()),
             data: root.join(format!("data-{id}")),
         }
@@ -251,6 +257,45 @@ impl Member {
         Ok(self.with_waker_of_setup(node?))
     }
 
+    /// Stops the node, and forces the cluster of `setup` on its store. Replaces the history.
+    pub fn force_new_cluster(&mut self, cluster: &str, min_index: u64) {
+        self.close();
+        self.is_plain = false;
+        self.setup.config.cluster = cluster.to_owned();
+        let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone()).unwrap();
+
+        let mut history = self.shared.history.as_ref().unwrap().borrow_mut();
+        let log = storage.log_range();
+        let compacted = history.entries.range(..log.start).map(|(_, entry)| entry);
+        let mut entries = Vec::from_iter(compacted.cloned());
+        entries.extend(storage.read_entries(log, None).unwrap());
+
+        let node = DurableNode::force_new_cluster(
+            storage.clone(),
+            self.config(),
+            self.machine(),
+            min_index,
+        );
+        drop(node.unwrap());
+        assert!(storage.log_range().start > min_index);
+        *history = History::forced(self.id, entries, &storage);
+    }
+
+    /// Passes a message to the node, if it runs.
+    pub fn step(&mut self, envelope: Envelope) {
+        match &mut self.running {
+            Some(Running::Durable(node, _)) if self.may_diverge => {
+                if let Err(error) = node.step(envelope) {
+                    assert!(error.is_divergence(), "{error}");
+                    self.divergence = Some(error);
+                    self.close();
+                }
+            }
+            Some(node) => node.step(envelope),
+            None => {}
+        }
+    }
+
     /// Passes inputs to a running node, and handles its Readies.
     pub fn input(&mut self, inputs: impl FnOnce(&mut Running)) {
         self.running.as_mut().map(inputs);
@@ -334,8 +379,7 @@ impl Member {
             shared.network.borrow_mut().send(self.id, envelope);
         };
 
-        let kept_entries = self.setup.config.kept_entries.unwrap_or(10_000);
-        let handle = || running.handle_readies(probe, writes, kept_entries, send);
+        let handle = || running.handle_readies(probe, writes, &self.setup.config, send);
         match probe.stoppable(&mut self.stops_after, handle) {
             Some(Ok(ended)) => {
                 let Some(history) = &shared.history else {

@@ -303,10 +303,10 @@ impl Cluster {
         let mut has_arrived = false;
         for (id, member) in &mut self.members {
             let arrived = self.shared.network.borrow_mut().receive(*id);
-            if let Some(node) = &mut member.running {
-                has_arrived |= !arrived.is_empty();
-                arrived.into_iter().for_each(|envelope| node.step(envelope));
-            }
+            has_arrived |= member.running.is_some() && !arrived.is_empty();
+            arrived
+                .into_iter()
+                .for_each(|envelope| member.step(envelope));
         }
         has_arrived
     }

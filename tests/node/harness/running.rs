@@ -5,7 +5,7 @@ use std::sync::mpsc::Receiver;
 
 use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
-use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId, Status};
+use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, Status};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::DEADLINE;
 
@@ -13,7 +13,6 @@ use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::{Request, membership_value};
 use super::probe::Probe;
-use super::setup::CLUSTER;
 use crate::common::deadline::LoopDeadline;
 
 type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
@@ -180,13 +179,13 @@ impl Running {
         &mut self,
         probe: &Probe,
         writes: usize,
-        kept_entries: u64,
+        config: &NodeConfig,
         send: impl Fn(Envelope),
     ) -> Result<Ended> {
         match self {
             Durable(node, _) => Ok(node.handle_readies(send)?),
             Plain(node, channel, ended) => {
-                let send = |message| send(Envelope::from_plain(CLUSTER, message).unwrap());
+                let send = |message| send(Envelope::from_plain(&config.cluster, message).unwrap());
                 for written in ended.drain(..writes.min(ended.len())) {
                     node.on_written(written)?.into_iter().for_each(send);
                 }
@@ -204,7 +203,7 @@ impl Running {
                     messages.into_iter().for_each(send);
                 }
 
-                node.snapshot_and_compact(kept_entries)?;
+                node.snapshot_and_compact(config.kept_entries.unwrap_or(10_000))?;
                 Ok(Vec::new())
             }
         }
