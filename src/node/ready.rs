@@ -140,6 +140,7 @@ impl<M: StateMachine> DurableNode<M> {
         // Try to apply entries even if there is no Ready. A departing leader delays a committed
         // change, and an acknowledgement or a tick can end that delay without causing a Ready.
         while self.prepare_ready() || self.apply_committed()? {
+            self.followers.review_messages(&mut self.raw.raft);
             let ready = self.raw.ready();
             self.handle_ready(ready, send)?;
         }
@@ -152,6 +153,7 @@ impl<M: StateMachine> DurableNode<M> {
         self.election
             .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
         self.hand_over_if_disk_is_unfit();
+        self.end_roll_call();
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
-use raft_rocks::node::{MembershipData, Outcome};
+use raft_rocks::node::{MembershipData, Outcome, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftMessage};
 
 use super::counters::{Counters, RESET, RESET_FROM};
@@ -13,6 +13,11 @@ use super::counters::{Counters, RESET, RESET_FROM};
 #[derive(Debug)]
 pub enum Request {
     Proposal {
+        index: u64,
+        term: u64,
+    },
+    /// A configuration change that has no entry yet. The log ended before `index` at the request.
+    HeldChange {
         index: u64,
         term: u64,
     },
@@ -68,7 +73,7 @@ pub fn is_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
-/// Returns the membership data for the change with this index and term.
+/// Returns the membership data for a change that is requested at this index and term.
 pub fn membership_value(index: u64, term: u64) -> Vec<u8> {
     format!("value {index} of term {term}").into()
 }
@@ -90,6 +95,27 @@ impl History {
             promises: BTreeMap::new(),
             applied_changes: BTreeMap::new(),
         }
+    }
+
+    /// Returns the history of a cluster that node `id` has forced. `storage` is its store after the
+    /// jump, and `former_entries` are all entries that the store had or had applied before.
+    pub fn forced(id: u64, former_entries: Vec<Entry>, storage: &RaftMachineStorage) -> Self {
+        let mut start = Entry::default();
+        start.index = storage.log_range().start - 1;
+        start.term = storage.term_at(start.index).unwrap();
+
+        let mut history = History::new(&[id]);
+        history.membership_values.insert(start.index, Vec::new());
+        let entries = former_entries.into_iter().chain([start]);
+        history
+            .entries
+            .extend(entries.map(|entry| (entry.index, entry)));
+
+        // The start replaces a former value, but stores none if there was none.
+        if stored_node(storage).unwrap().unwrap().membership_data.index == 0 {
+            history.membership_values.pop_last();
+        }
+        history
     }
 
     pub fn members_at(&self, index: u64) -> &ConfState {
@@ -122,9 +148,10 @@ impl History {
         };
 
         // The context is the last field of an encoded change.
-        let value = membership_value(entry.index, entry.term);
-        if changed.is_ok() && data.ends_with(&value) {
-            self.membership_values.insert(entry.index, value);
+        let value_start = data.windows(6).rposition(|bytes| bytes == b"value ");
+        if let Some(start) = value_start.filter(|_| changed.is_ok()) {
+            self.membership_values
+                .insert(entry.index, data[start..].into());
         }
         self.configurations
             .extend(changed.map(|members| (entry.index, sorted(members))));
@@ -285,7 +312,7 @@ impl History {
         outcome: &Outcome<(u64, u64)>,
         applied: u64,
     ) -> &'static str {
-        use Request::{Handover, Proposal, Read};
+        use Request::{Handover, HeldChange, Proposal, Read};
 
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
@@ -309,6 +336,7 @@ impl History {
                 };
                 (is_replaced, "dropped proposals")
             }
+            (HeldChange { .. }, Outcome::Dropped) => (true, "dropped changes"),
             (Handover { term }, Outcome::HandedOver) => {
                 (self.entries[&applied].term > *term, "handovers")
             }

@@ -5,7 +5,7 @@ use std::sync::mpsc::Receiver;
 
 use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
-use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId, Status};
+use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, Status};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::DEADLINE;
 
@@ -13,7 +13,6 @@ use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::{Request, membership_value};
 use super::probe::Probe;
-use super::setup::CLUSTER;
 use crate::common::deadline::LoopDeadline;
 
 type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
@@ -117,9 +116,13 @@ impl Running {
         match self {
             // An injected fault can fail the step. The next `handle_readies` then fails too, and
             // `Member` checks that error.
-            Durable(node, _) => node
-                .step(envelope)
-                .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}")),
+            Durable(node, requests) => {
+                node.step(envelope)
+                    .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}"));
+                requests
+                    .values_mut()
+                    .for_each(|request| notice_entry(request, node));
+            }
             // raft-rs alone confirms reads wrongly if the network repeats messages.
             Plain(..) if envelope.message().get_msg_type() == MessageType::MsgReadIndex => {}
             Plain(node, ..) => drop(node.raw.step(envelope.into_plain())),
@@ -138,7 +141,15 @@ impl Running {
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) {
         match self {
             Durable(node, requests) => {
-                requests.extend(proposal(change_with_some_data(node, changes), node))
+                let Status {
+                    last_index, term, ..
+                } = node.status();
+                if let Some((id, _)) = proposal(change_with_some_data(node, changes), node) {
+                    let index = last_index + 1;
+                    let mut request = Request::HeldChange { index, term };
+                    notice_entry(&mut request, node);
+                    requests.insert(id, request);
+                }
             }
             Plain(node, ..) => {
                 let (action, id) = changes[0];
@@ -168,13 +179,13 @@ impl Running {
         &mut self,
         probe: &Probe,
         writes: usize,
-        kept_entries: u64,
+        config: &NodeConfig,
         send: impl Fn(Envelope),
     ) -> Result<Ended> {
         match self {
             Durable(node, _) => Ok(node.handle_readies(send)?),
             Plain(node, channel, ended) => {
-                let send = |message| send(Envelope::from_plain(CLUSTER, message).unwrap());
+                let send = |message| send(Envelope::from_plain(&config.cluster, message).unwrap());
                 for written in ended.drain(..writes.min(ended.len())) {
                     node.on_written(written)?.into_iter().for_each(send);
                 }
@@ -192,10 +203,22 @@ impl Running {
                     messages.into_iter().for_each(send);
                 }
 
-                node.snapshot_and_compact(kept_entries)?;
+                node.snapshot_and_compact(config.kept_entries.unwrap_or(10_000))?;
                 Ok(Vec::new())
             }
         }
+    }
+}
+
+/// Turns a held change into a proposal if the leader has appended its entry.
+fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
+    let raft = &node.raw().raft;
+    if let Request::HeldChange { index, term } = *request
+        && raft.term == term
+        && raft.pending_conf_index >= index
+    {
+        let index = raft.pending_conf_index;
+        *request = Request::Proposal { index, term };
     }
 }
 
