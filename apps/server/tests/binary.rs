@@ -619,7 +619,7 @@ fn restored_backup_starts_new_cluster() {
     let dir = new.to_str().unwrap();
     let text = refused(&["--dir", dir]);
     let (_, value) = text.split_once("force_new_cluster ").unwrap();
-    let force = ["--force-new-cluster", value.trim(), "--id", "1"];
+    let force = ["--force-new-cluster", value.trim(), "--id", "3"];
     refused(&[&force[..2], &["--dir", dir, "--id", "4"]].concat());
 
     let server = start(&new, &force);

@@ -299,7 +299,7 @@ fn nodes_renew_certificates_and_refuse_wrong_ones() {
     fs::write(file(3, "ca"), &new.pem().certificate).unwrap();
     cluster.nodes[2].wait_for_line("would refuse the new certificate", 1);
     cluster.nodes[0].wait_for_line("belongs to another node", 1);
-    cluster.nodes[1].wait_for_line("the previous files stay in use", 1);
+    cluster.nodes[1].wait_for_line("keeps its old certificates", 1);
     cluster.assert_serving();
 
     (1..=3).for_each(|id| install(&new, id, id));
