@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft, Storage};
 
+use crate::log::group_state::GroupState;
 use crate::node::guards;
 use crate::node::options::APPLY_BYTES_MAX;
 use crate::storage::RaftMachineStorage;
@@ -163,6 +164,14 @@ fn voter_count<S: Storage>(raft: &Raft<S>) -> usize {
     raft.prs().conf().voters().ids().iter().count()
 }
 
+/// Returns whether no other node can win an election: this one is the only voter, and its log has
+/// no change that could have added another.
+fn is_sole_voter(raft: &Raft<RaftMachineStorage>) -> bool {
+    let applied = raft.raft_log.applied;
+    let has_change = |state: &GroupState| state.unapplied_changes.iter().any(|at| *at > applied);
+    raft.promotable() && raft.prs().is_singleton() && !raft.store().log().state(has_change)
+}
+
 /// Returns whether `message` is a heartbeat of a leader whose majority leaves too few of this
 /// node's voters for another one. A plain `RawNode` names no voters, and is taken to have the same.
 fn proves_majority<S: Storage>(raft: &Raft<S>, message: &Message) -> bool {
@@ -184,6 +193,11 @@ fn find_contradiction(raft: &Raft<RaftMachineStorage>, message: &Message) -> Opt
         && leader != message.from
     {
         return Some(format!("so does node {leader}"));
+    }
+
+    // The leader may have made this node the only voter in its last term, and is then still known.
+    if is_sole_voter(raft) && raft.leader_id != message.from {
+        return Some("this node knows of no voter other than itself".to_owned());
     }
 
     match message.get_msg_type() {
