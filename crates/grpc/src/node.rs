@@ -315,8 +315,8 @@ impl<M> Node<M> {
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
     /// - [`ErrorKind::InvalidInput`]: no member has had this number, or it is the last voter.
-    /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters has responded within the
-    ///   last election timeout.
+    /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters has responded since the
+    ///   request.
     pub async fn remove(&self, number: u64) -> Result<()> {
         self.call().remove(number).await
     }

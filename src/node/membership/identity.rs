@@ -32,6 +32,9 @@ pub struct StoredNode {
     pub cluster: String,
     /// The stored membership data. A restart may apply a committed change with a newer value.
     pub membership_data: MembershipData,
+    /// Whether the last start was a [forced](crate::node::DurableNode::force_new_cluster) one that
+    /// has failed or was interrupted. The store may then refuse to restart.
+    pub has_incomplete_forced_start: bool,
 }
 
 /// Returns the node of this storage without starting it, or `None` unless it [has one](has_node).
@@ -49,6 +52,7 @@ pub fn stored_node(storage: &RaftMachineStorage) -> Result<Option<StoredNode>> {
         id: identity.node,
         cluster: identity.cluster,
         membership_data: MembershipData::load(storage)?,
+        has_incomplete_forced_start: identity.first_uncommitted_index.is_some(),
     }))
 }
 

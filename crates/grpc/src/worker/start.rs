@@ -187,6 +187,19 @@ pub(super) fn remedy(shared: Option<&Shared>) -> String {
     remedy
 }
 
+/// Returns the steps for both choices of an operator whose store contradicts its cluster.
+pub(super) fn divergence_steps(shared: Option<&Shared>) -> String {
+    let mut steps = "keep the directory; to follow the other members, start this node with an \
+                     empty one"
+        .to_owned();
+
+    if let Some(survivor) = shared.and_then(stored_survivor) {
+        let advice = survivor.advice();
+        steps += &format!("; to continue from its data instead, stop all nodes, and {advice}");
+    }
+    steps
+}
+
 /// Returns the value of `force_new_cluster` for this store, if it has a readable node.
 fn stored_survivor(shared: &Shared) -> Option<Survivor> {
     let storage = shared.storage().ok()?;
@@ -431,7 +444,20 @@ impl Membership {
         shared: &Arc<Shared>,
         machine: M,
     ) -> Result<Box<EventLoop<M>>> {
-        let node = DurableNode::restart(shared.storage()?, self.config(shared), machine)?;
+        let storage = shared.storage()?;
+        let was_forced =
+            stored_node(&storage)?.is_some_and(|node| node.has_incomplete_forced_start);
+
+        let node = match DurableNode::restart(storage, self.config(shared), machine) {
+            Ok(node) => node,
+            Err(error) if was_forced && error.kind() == raft_rocks::ErrorKind::InvalidInput => {
+                let advice = self.as_survivor(shared).advice();
+                let advice = format!("to repeat the forced start, {advice}");
+                return Err(Error::from(error).with_advice(&advice));
+            }
+            Err(error) => return Err(error.into()),
+        };
+
         if self.contact.address != shared.options.address {
             self.contact.address.clone_from(&shared.options.address);
             self.contact.address_version += 1;

@@ -98,6 +98,12 @@ impl<M: Machine + Default> Cluster<M> {
         self.nodes.remove(&number).unwrap().stop().await.unwrap();
     }
 
+    pub async fn stop_all(&mut self) {
+        for number in Vec::from_iter(self.nodes.keys().copied()) {
+            self.stop(number).await;
+        }
+    }
+
     /// Stops a node, and deletes its directory.
     pub async fn wipe(&mut self, number: u64) {
         self.stop(number).await;

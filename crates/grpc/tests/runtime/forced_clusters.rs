@@ -10,7 +10,7 @@ use raft_rocks_testkit::{small_files, until_blocking};
 use crate::cluster::{Cluster, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
-use crate::operator::{REMEDY, copy_dir, has, wait_until_ready, write};
+use crate::operator::{REMEDY, has, wait_until_ready, write};
 use crate::steady::{assert_fails, steady, without_elections};
 
 /// Returns the options that let the node `survivor` replace the cluster `former`.
@@ -37,12 +37,6 @@ fn id_of(node: &Node<Counter>) -> String {
 
 fn last_index(node: &Node<Counter>) -> u64 {
     node.status().raft.unwrap().last_index
-}
-
-async fn stop_all(cluster: &mut Cluster) {
-    for number in Vec::from_iter(cluster.nodes.keys().copied()) {
-        cluster.stop(number).await;
-    }
 }
 
 /// Backs up node 1 of a cluster of `size` after the command "x", and deletes all directories.
@@ -91,7 +85,7 @@ async fn forced_cluster_admits_former_members_only_empty_and_not_if_removed() {
     cluster.node(2).remove(4).await.unwrap();
     write(cluster.node(1), "x").await;
     assert!(has(cluster.node(2), "x").await);
-    stop_all(&mut cluster).await;
+    cluster.stop_all().await;
 
     cluster.customize = |options| options;
     force(&mut cluster, 2, &former).await;
@@ -135,7 +129,7 @@ async fn all_nodes_can_get_and_keep_the_option() {
     let former = id_of(cluster.node(1));
     write(cluster.node(2), "x").await;
     assert!(has(cluster.node(2), "x").await);
-    stop_all(&mut cluster).await;
+    cluster.stop_all().await;
 
     let refused = attempt(&cluster, 1, forcing(&cluster, 1, &former, 2)).await;
     assert_fails(refused, ErrorKind::InvalidInput, "by that of node 2");
@@ -167,7 +161,7 @@ async fn all_nodes_can_get_and_keep_the_option() {
 async fn survivor_refuses_while_the_others_can_elect_a_leader() {
     let mut cluster: Cluster = Cluster::new(3).formed().await;
     let former = id_of(cluster.node(1));
-    stop_all(&mut cluster).await;
+    cluster.stop_all().await;
 
     cluster.start(2).await;
     cluster.start(3).await;
@@ -186,7 +180,7 @@ async fn survivor_refuses_while_the_others_can_elect_a_leader() {
 async fn survivor_proceeds_next_to_a_minority_without_a_leader() {
     let mut cluster: Cluster = Cluster::new(3).formed().await;
     let former = id_of(cluster.node(1));
-    stop_all(&mut cluster).await;
+    cluster.stop_all().await;
 
     cluster.start(3).await;
     write(&force(&mut cluster, 2, &former).await, "x").await;
@@ -318,24 +312,6 @@ async fn advice_for_a_corrupt_directory_works() {
     );
     fs::rename(cluster.dir(3), cluster.dir(9)).unwrap();
     assert!(has(&cluster.start(3).await, "x").await);
-}
-
-#[tokio::test]
-async fn older_copy_at_the_same_address_stops_with_the_advice() {
-    let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
-    copy_dir(&cluster.dir(2), &cluster.dir(9));
-    write(&cluster.start(2).await, "x").await;
-    cluster.wipe(2).await;
-
-    copy_dir(&cluster.dir(9), &cluster.dir(2));
-    cluster.start(2).await;
-    assert_fails(cluster.end_of(2).await, ErrorKind::Corruption, REMEDY);
-    assert_fails(
-        cluster.attempt_start(2).await,
-        ErrorKind::Corruption,
-        REMEDY,
-    );
 }
 
 /// Regression: a member that had lost its disk joined the removed node, which was still its seed,

@@ -3,9 +3,9 @@
 use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Party, Phase};
 use raft_rocks_testkit::until;
 
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
-use crate::operator::{has, stored_table, write};
+use crate::operator::{has, is_caught_up, stored_table, write};
 use crate::steady::{assert_fails, steady};
 
 /// Each node stops as soon as its call has returned, and the rest needs no election timeout.
@@ -132,4 +132,24 @@ async fn node_learns_of_its_removal_from_a_new_member_at_a_known_address() {
 
     cluster.start(3).await;
     cluster.wait_for_removal(3).await;
+}
+
+/// The leader still takes node 3 for live, and nodes 1 and 2 could commit the removal.
+///
+/// Regression: the leader accepted it, and no majority remained.
+#[tokio::test]
+async fn removal_right_after_the_death_of_another_voter_has_no_effect() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    cluster.node(1).hand_over_to(1).await.unwrap();
+    let leader = cluster.node(1).with_timeout(100 * TICK);
+    wait_for(&leader, |status| {
+        is_caught_up(status, 2) && is_caught_up(status, 3)
+    })
+    .await;
+
+    cluster.stop(3).await;
+    leader.remove(2).await.unwrap_err();
+
+    write(cluster.node(2), "x").await;
+    assert_eq!(leader.status().voters(), [1, 2, 3]);
 }

@@ -1,0 +1,101 @@
+//! Directories that return from a snapshot of their volume.
+
+use std::fs;
+use std::path::PathBuf;
+
+use raft_rocks_grpc::{Error, ErrorKind};
+
+use crate::cluster::Cluster;
+use crate::operator::{copy_dir, has, wait_until_ready, write};
+use crate::steady::{assert_fails, steady};
+
+fn snapshot_dir(cluster: &Cluster, number: u64) -> PathBuf {
+    cluster.dir(number).with_extension("snapshot")
+}
+
+fn take_snapshot(cluster: &Cluster, number: u64) {
+    copy_dir(&cluster.dir(number), &snapshot_dir(cluster, number));
+}
+
+fn restore_snapshot(cluster: &Cluster, number: u64) {
+    fs::remove_dir_all(cluster.dir(number)).unwrap();
+    fs::rename(snapshot_dir(cluster, number), cluster.dir(number)).unwrap();
+}
+
+/// Checks that a node stops and stays stopped, with advice that keeps its data.
+async fn assert_diverges(cluster: &mut Cluster, number: u64) -> Error {
+    let end = cluster.end_of(number).await;
+    assert_fails(end, ErrorKind::Corruption, "keep the directory");
+
+    let restart = cluster.attempt_start(number).await;
+    let error = assert_fails(restart, ErrorKind::Corruption, "keep the directory");
+    assert!(error.store_error().unwrap().is_divergence());
+    error
+}
+
+#[tokio::test]
+async fn older_copy_at_the_same_address_stops_with_the_advice() {
+    let mut cluster = steady(2).formed().await;
+    cluster.stop(2).await;
+    take_snapshot(&cluster, 2);
+    write(&cluster.start(2).await, "x").await;
+    cluster.stop(2).await;
+
+    restore_snapshot(&cluster, 2);
+    cluster.start(2).await;
+    assert_diverges(&mut cluster, 2).await;
+}
+
+/// Regression: the member never applied again, or mixed both histories, and logged no error.
+#[tokio::test]
+async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    cluster.stop_all().await;
+    for number in 1..=2 {
+        take_snapshot(&cluster, number);
+    }
+
+    for number in 1..=3 {
+        cluster.start(number).await;
+    }
+    write(cluster.node(3), "forgotten").await;
+    assert!(has(cluster.node(3), "forgotten").await);
+    cluster.stop_all().await;
+
+    for number in 1..=2 {
+        restore_snapshot(&cluster, number);
+        cluster.start(number).await;
+    }
+    write(cluster.node(1), "new").await;
+    cluster.start(3).await;
+    let error = assert_diverges(&mut cluster, 3).await;
+    write(cluster.node(2), "new").await;
+
+    let text = error.to_string();
+    let (_, value) = text.rsplit_once("force_new_cluster ").unwrap();
+    cluster.stop_all().await;
+    let options = cluster.options(3).force_new_cluster(value);
+    assert!(has(&cluster.start_with(3, options).await, "forgotten").await);
+}
+
+/// The copy and its original have both begun the same term, so their entries show no conflict.
+///
+/// Regression: the leader's snapshot silently replaced the commands that the copy had acknowledged.
+#[tokio::test]
+async fn first_node_stops_if_it_returns_from_the_time_when_it_was_alone() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    cluster.stop(1).await;
+    take_snapshot(&cluster, 1);
+
+    for number in 1..=3 {
+        wait_until_ready(&cluster.start(number).await).await;
+    }
+    write(cluster.node(1), "x").await;
+    cluster.stop(1).await;
+    write(cluster.node(2), "y").await;
+
+    restore_snapshot(&cluster, 1);
+    cluster.start(1).await;
+    assert_diverges(&mut cluster, 1).await;
+    assert!(has(cluster.node(3), "x").await);
+}
