@@ -170,6 +170,7 @@ async fn scrub_on_request_finds_a_corrupt_snapshot() {
     client.scrub().await.unwrap();
     wait_for(&node, |status| status.is_corrupt).await;
     assert!(client.status().await.unwrap().is_corrupt);
+    assert_fails(node.check_ready().await, ErrorKind::Unavailable, "corrupt");
 }
 
 #[tokio::test]

@@ -35,3 +35,6 @@ mod second_clusters;
 mod starts;
 mod steady;
 mod stops;
+
+#[cfg(target_os = "linux")]
+raft_rocks_testkit::private_mounts!();

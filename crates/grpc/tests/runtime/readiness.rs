@@ -3,7 +3,7 @@
 use raft_rocks_grpc::{Consistency, ErrorKind, Node};
 
 use crate::admin::connect;
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{Cluster, fast_options, wait_for};
 use crate::machine::{COUNTS, Counter};
 use crate::operator::{
     SHORT_TIMEOUT, raft_id, raft_ids, wait_until_ready, wait_until_running, write,
@@ -73,4 +73,28 @@ async fn hanging_or_stopped_node_is_not_ready() {
     drop(gate);
     node.stop().await.unwrap();
     assert_fails(node.check_ready().await, ErrorKind::Stopped, "has stopped");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn node_is_not_ready_while_its_disk_is_full() {
+    use raft_rocks_testkit::disk::Disk;
+    use raft_rocks_testkit::environment::skip;
+
+    let disk = match Disk::tmpfs(256 << 20) {
+        Ok(disk) => disk,
+        Err(error) => return skip("a small disk needs root", error),
+    };
+    let options = fast_options("127.0.0.1:0");
+    let node = Node::start(disk.store(), Counter, options).await.unwrap();
+    node.init().await.unwrap();
+    wait_until_ready(&node).await;
+
+    disk.resize_to_leave(1 << 20).unwrap();
+    wait_for(&node, |status| status.raft.as_ref().unwrap().is_disk_full).await;
+    assert_not_ready(&node, "its disk is full").await;
+
+    disk.resize_to_leave(256 << 20).unwrap();
+    wait_until_ready(&node).await;
+    node.stop().await.unwrap();
 }
