@@ -108,6 +108,11 @@ async fn connect(mut client: TcpStream, target: String, relay: impl Fn() -> Rela
         _ = copy(from_client, to_server, &relay) => {}
         _ = copy(from_server, to_client, responses) => {}
     }
+
+    // The proxy swallows the end of the server's connection too.
+    if relay() == Relay::Nothing {
+        let _ = tokio::io::copy(&mut client, &mut tokio::io::sink()).await;
+    }
 }
 
 async fn copy(
