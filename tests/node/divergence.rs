@@ -57,7 +57,7 @@ impl Cluster {
         }
     }
 
-    /// Checks that only node `id` stops, for good, and that the other nodes apply a further command.
+    /// Checks that only node `id` stops, for good, and that the others apply a further command.
     #[track_caller]
     fn assert_only_stop(&mut self, id: u64, evidence: &str) {
         self.wait_until(|cluster| cluster.member(id).divergence.is_some());
