@@ -196,8 +196,14 @@ impl Shared {
     /// Sets `self.leader`, and wakes its watchers if it has changed. The caller must hold the
     /// view's lock, so that a status never names an older leader than the one that requests use.
     fn announce_leader(&self, id: Option<u64>) {
-        self.leader
+        let has_changed = self
+            .leader
             .send_if_modified(|leader| std::mem::replace(leader, id) != id);
+
+        // A fault of the connections may have caused the election, and the same node can win it.
+        if has_changed {
+            self.close_leader_channel();
+        }
     }
 
     /// Returns whether the thread has been in one step for so long that it may have missed an

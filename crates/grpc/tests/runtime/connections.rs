@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_rocks_grpc::{AdminClient, ErrorKind};
 use raft_rocks_testkit::until;
 
-use crate::cluster::{Cluster, new_address, wait_for};
+use crate::cluster::{Cluster, TICK, new_address, wait_for};
 use crate::machine::count;
 use crate::operator::{SHORT_TIMEOUT, quick_elections, write};
 use crate::proxy::{Proxy, Relay};
@@ -41,17 +41,21 @@ async fn form_behind_proxies(cluster: &mut Cluster) -> BTreeMap<u64, Front> {
 async fn cluster_replaces_connections_that_swallow_data() {
     let mut cluster: Cluster = Cluster::new(3).with_tls();
     let fronts = form_behind_proxies(&mut cluster).await;
+    write_on_each_node(&cluster).await;
 
     for relay in [Relay::Nothing, Relay::OnlyResponses] {
-        for node in cluster.nodes.values() {
-            write(node, "x").await;
-        }
         for front in fronts.values() {
             front.proxy.set_open_connections(relay);
         }
+        write_on_each_node(&cluster).await;
     }
+}
+
+/// Repeats each command, because one that a dead connection has swallowed waits for its timeout.
+async fn write_on_each_node(cluster: &Cluster) {
     for node in cluster.nodes.values() {
-        write(node, "x").await;
+        let node = node.with_timeout(100 * TICK);
+        until("a command", async || node.propose("x").await.ok()).await;
     }
 }
 
