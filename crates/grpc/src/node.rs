@@ -57,7 +57,7 @@ impl<M: Machine> Node<M> {
     /// - [`ErrorKind::InvalidInput`]: an option is invalid, or the directory belongs to another
     ///   number or program, is a restored backup, or belongs to a cluster that another node is to
     ///   replace by force.
-    /// - [`ErrorKind::AlreadyExists`]: this node is to force a new cluster, but a seed has a leader.
+    /// - [`ErrorKind::AlreadyExists`]: this node is to force a new cluster, but a seed runs in one.
     /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
     ///   and start again. Otherwise keep it, and repair it or force a new cluster.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
@@ -77,7 +77,7 @@ impl<M: Machine> Node<M> {
     }
 
     /// Creates a cluster with this node as its only member, once every seed has answered that it
-    /// has none. Those seeds then join by themselves.
+    /// has none. The empty nodes that have this one among their seeds then join by themselves.
     ///
     /// The node or a seed may have lost its store, and its cluster would then call it. The call
     /// therefore waits until each has listened for 40 ticks, unless the system has chosen its port.
@@ -222,6 +222,8 @@ impl<M> Node<M> {
     ///   the voters is under way.
     /// - A linearizable read succeeds, so it has a leader and all acknowledged commands.
     /// - Its disk is not full, does not hang, and has no known corruption.
+    /// - Its certificate has not expired.
+    /// - If it is the only member, no seed has the leader of another cluster.
     ///
     /// The call makes one attempt, which takes at most an election timeout.
     ///

@@ -157,11 +157,12 @@ impl Options {
     /// |---|---|
     /// | of `CLUSTER`, started as `NUMBER` | The node forms the new cluster. The directory can also be a copy or a restored backup of any member, or the store of a bare `DurableNode` whose cluster has this name. |
     /// | of `CLUSTER`, started as another number | The start fails. The node joins once its directory is empty. |
-    /// | empty, or of another cluster | The option has no effect. |
+    /// | empty | The node starts as usual, but never joins `CLUSTER`. |
+    /// | of another cluster | The option has no effect. |
     ///
-    /// The survivor first asks its seeds, and fails to start while one of them knows a leader of any
-    /// cluster. It skips this check if it was removed from `CLUSTER`. Its new cluster then admits
-    /// only [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
+    /// The survivor first asks its seeds, and fails to start while one of them runs in any cluster.
+    /// It skips this check if it was removed from `CLUSTER`. Its new cluster then admits only
+    /// [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
     ///
     /// The log continues at the number of microseconds since 1970. With a correct clock, an index
     /// is thus never used twice, even if the same backup is restored again.

@@ -67,8 +67,8 @@ impl<M: Machine> Worker<M> {
         shared.stop(exit_result.map_err(|error| with_restart_advice(error, &shared)));
 
         if let Some(Err(cause)) = shared.mailbox.exit_result()
-            && matches!(cause.kind(), ErrorKind::Removed | ErrorKind::Replaced)
-            && let Err(error) = start::record_removal(&shared, cause.kind())
+            && cause.kind() == ErrorKind::Removed
+            && let Err(error) = start::record_removal(&shared)
         {
             log::error!("cannot record the removal of this node: {error}");
         }

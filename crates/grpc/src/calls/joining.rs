@@ -5,6 +5,8 @@
 //! 2. A node answers no probe during an attempt of its own. Of two nodes that are each other's
 //!    seeds, at most one thus creates a cluster.
 //! 3. A node joins no cluster while its seeds name several.
+//! 4. A node never joins the cluster that its option `force_new_cluster` names. The option would
+//!    take effect on the new store at some later restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +71,15 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     let Some(FoundCluster { cluster, leader }) = find_cluster(&answers)? else {
         return Err(explain_wait(shared, &answers).await);
     };
+    if let Some(survivor) = shared.options.survivor()?
+        && survivor.former_cluster == cluster
+    {
+        return Err(Error::invalid(format!(
+            "node {} at {} leads cluster {cluster}, which the option force_new_cluster is to \
+             replace; to join that cluster, remove the option from all nodes",
+            leader.number, leader.address
+        )));
+    }
 
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
@@ -206,7 +217,7 @@ fn find_cluster(answers: &[Probed]) -> Result<Option<FoundCluster>> {
         })),
         None => Err(Error::unavailable(format!(
             "the cluster of {} has no leader; start a majority of its voters; if they are lost for \
-             good, restart the most recent survivor with the option force_new_cluster {:.32}/NUMBER",
+             good, stop the rest, and start the most recent one with the option force_new_cluster {:.32}/NUMBER",
             first.address, first.cluster
         ))),
     }

@@ -1,17 +1,19 @@
 //! The check whether a node is ready for clients, and for the stop of the next node.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::attempt::Call;
+use super::probe::probe_seeds;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::DesiredRole;
 use crate::mailbox::{Consistency, QueryFunction};
 use crate::members::plan::is_joint;
 use crate::shared::{Shared, View};
-use crate::status::Phase;
+use crate::status::{Phase, Status};
 
 /// Fails with the reason if the node is not ready. Makes one attempt, which takes at most an
 /// election timeout, because a probe needs the reason soon.
@@ -33,8 +35,39 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
         Err(error) => return Err(not_ready(shared, &format!("a read has failed: {error}"))),
     }
 
+    // Seeds that do not answer in time are no reason to keep clients away.
+    if let Ok(result) = call.wait("the seeds", check_has_no_rival(shared)).await {
+        result?;
+    }
+
     // The first check may have seen an outdated configuration. This one follows the read.
     check_state(shared)
+}
+
+/// Fails if this node is the only member of its cluster, and a seed has the leader of another one.
+/// That happens if the nodes of a former cluster return after this node has created or forced its own.
+async fn check_has_no_rival(shared: &Arc<Shared>) -> Result<()> {
+    // The cluster of a removed node is meant to run next to its former one.
+    let table = shared.table();
+    if table.rows.len() > 1 || table.needs_invitation {
+        return Ok(());
+    }
+
+    let own_cluster = &shared.identity()?.cluster;
+    for probed in probe_seeds(shared, &shared.options.seeds).await {
+        if let Ok(response) = probed.response
+            && response.leader.is_some()
+            && response.cluster != *own_cluster
+        {
+            let reason = format!(
+                "it is alone in its cluster, while its seed {} works in cluster {:.32}; correct \
+                 the seeds, or stop the nodes of one cluster",
+                response.address, response.cluster
+            );
+            return Err(not_ready(shared, &reason));
+        }
+    }
+    Ok(())
 }
 
 /// Checks everything that needs no message.
@@ -45,13 +78,20 @@ fn check_state(shared: &Shared) -> Result<()> {
     }
 
     let own_id = shared.identity()?.contact.id;
-    let disk_wait = shared.status().disk_wait;
+    let Status {
+        disk_wait,
+        certificate_expiry,
+        ..
+    } = shared.status();
+
     let reason = if view.is_corrupt {
         "its store is corrupt; the log has the details".to_owned()
     } else if view.raft.as_ref().is_some_and(|raft| raft.is_disk_full) {
         "its disk is full; free space or enlarge the disk".to_owned()
     } else if disk_wait > shared.options.election_timeout() {
         format!("its disk or its state machine has not responded for {disk_wait:.1?}")
+    } else if certificate_expiry.is_some_and(|expiry| expiry < SystemTime::now()) {
+        "its certificate has expired; renew it".to_owned()
     } else if let Some(reason) = unsettled_role(&view, own_id) {
         reason.to_owned()
     } else {

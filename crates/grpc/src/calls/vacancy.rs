@@ -1,7 +1,8 @@
 //! The evidence that a node needs before it creates a cluster.
 //!
-//! A forced cluster needs only that no seed knows a leader, because its operator has named the lost
-//! cluster, and the lost nodes cannot answer.
+//! A forced cluster needs only that no seed runs in a cluster, because its operator has named the
+//! lost cluster, and the lost nodes cannot answer. The lack of a leader would not be enough: a
+//! supervisor repeats a refused start until one falls into the restart of another member.
 //!
 //! `init` needs more. A node that has lost its volume looks the same as a new one, and so may its
 //! seeds. The evidence that no cluster exists therefore has three parts:
@@ -14,8 +15,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use super::probe::{Probed, probe_seeds, resolve};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{ProbeResponse, Quiet};
@@ -26,38 +25,22 @@ use crate::shared::{Shared, already_in_cluster};
 /// two default election timeouts if the store's machine has vanished.
 const QUIET_TICKS: u32 = 40;
 
-/// The election timeouts that running nodes get to elect a leader, before a cluster is forced.
-const AWAITED_ELECTIONS: u32 = 3;
-
-/// Fails if the node at one of `addresses` knows a leader. If some have a cluster but no leader,
-/// they may be within an election, so the call keeps asking them for a while.
-pub(crate) async fn check_no_leader(shared: &Arc<Shared>, addresses: &[String]) -> Result<()> {
-    let options = &shared.options;
-    let deadline = Instant::now() + AWAITED_ELECTIONS * options.election_timeout();
-
-    loop {
-        let mut may_elect = false;
-        for probed in probe_seeds(shared, addresses).await {
-            let Ok(response) = probed.response else {
-                continue;
-            };
-            if let Some(leader) = response.leader {
-                let text = format!(
-                    "cannot force a new cluster: {} knows that node {} at {} leads cluster {:.32}; \
-                     if that cluster is to stay, remove the option force_new_cluster; otherwise \
-                     stop its nodes, or remove them from the seeds",
-                    probed.address, leader.number, leader.address, response.cluster
-                );
-                return Err(Error::new(ErrorKind::AlreadyExists, text));
-            }
-            may_elect |= !response.cluster.is_empty();
+/// Fails if the node at one of `addresses` runs in a cluster.
+pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) -> Result<()> {
+    for probed in probe_seeds(shared, addresses).await {
+        if let Ok(response) = probed.response
+            && !response.cluster.is_empty()
+        {
+            let text = format!(
+                "cannot force a new cluster: the node at {} runs in cluster {:.32}; if that cluster \
+                 has a majority or can regain one, remove the option force_new_cluster; otherwise \
+                 stop its nodes, or remove them from the seeds",
+                response.address, response.cluster
+            );
+            return Err(Error::new(ErrorKind::AlreadyExists, text));
         }
-
-        if !may_elect || Instant::now() >= deadline {
-            return Ok(());
-        }
-        sleep(options.tick).await;
     }
+    Ok(())
 }
 
 /// Fails unless the answers of the seeds show that no cluster exists.
@@ -138,9 +121,9 @@ fn check_quiet(options: &Options, address: &str, quiet: &Quiet, waited: Duration
 
     let caller = call.sender.clone().unwrap_or_default();
     let text = format!(
-        "node {} at {} calls the empty node at {address} as a member of cluster {:.32}, so that \
-         node has lost its store; add the caller to its seeds, or let a member invite it with add; \
-         if that cluster is obsolete, stop its nodes",
+        "node {} at {} calls the empty node at {address} for cluster {:.32}, in which that \
+         node may have lost its store; add the caller to its seeds, or let a member invite it with \
+         add; if that cluster is obsolete, stop its nodes",
         caller.number, caller.address, call.cluster
     );
 

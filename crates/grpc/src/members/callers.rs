@@ -2,12 +2,13 @@
 //!
 //! Each member keeps a stream to every other one, and opens it again within two ticks of a failure.
 //! A node that has lost its store thus learns that it has a cluster, even if its seeds do not.
+//! The only member of a cluster probes its seeds instead, which may not have it among theirs.
 
 use std::time::Instant;
 
 use crate::generated::peer::{Header, Quiet};
 
-/// The last call for a member that has reached this node while it was empty.
+/// The last call of a member that has reached this node while it was empty.
 #[derive(Default)]
 pub(crate) enum Callers {
     /// No call could reach the node so far.

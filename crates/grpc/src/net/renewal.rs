@@ -15,7 +15,8 @@ const LAST_PART_DIVISOR: u32 = 10;
 
 /// Checks the certificates of the node at `address` once per `interval`.
 pub(crate) async fn run(tls: &Tls, address: &str, interval: Duration) -> Infallible {
-    let expiry_log = RateLimitedLog::new(WARNING_INTERVAL);
+    let expiring_log = RateLimitedLog::new(WARNING_INTERVAL);
+    let expired_log = RateLimitedLog::new(WARNING_INTERVAL);
     let mut last_problem = None;
 
     loop {
@@ -33,8 +34,15 @@ pub(crate) async fn run(tls: &Tls, address: &str, interval: Duration) -> Infalli
         }
         last_problem = problem;
 
-        if let Some(state) = near_expiry(tls.validity(), SystemTime::now()) {
-            expiry_log.warn(|| {
+        let validity = tls.validity();
+        let now = SystemTime::now();
+        let log = if now > validity.end {
+            &expired_log
+        } else {
+            &expiring_log
+        };
+        if let Some(state) = near_expiry(validity, now) {
+            log.warn(|| {
                 format!(
                     "the certificate of the node at {address} {state}; renew it, because new \
                      connections need a valid one"

@@ -92,6 +92,7 @@ impl Peer for PeerService {
         // A node can be its own seed under another name, and must not hold up its own `init`.
         let is_own_probe = request.instance == shared.instance;
         if has_no_cluster || is_own_probe {
+            self.record_caller(request.header.as_ref(), certified)?;
             response.quiet = Some(shared.callers.lock().quiet());
             return Ok(Response::new(response));
         }
@@ -181,12 +182,7 @@ impl PeerService {
             _ => None,
         };
 
-        if let Some(header) = &header
-            && shared.check_is_empty().is_ok()
-        {
-            check_sender(shared, header, certified)?;
-            shared.callers.lock().record(header.clone());
-        }
+        self.record_caller(header.as_ref(), certified)?;
 
         // `check_header` refuses another cluster with a retryable error, which `send` does not log.
         if let Some(header) = &header
@@ -207,6 +203,17 @@ impl PeerService {
             if reader.take_receipt() {
                 let _ = receipts.try_send(Ok(Empty {}));
             }
+        }
+        Ok(())
+    }
+
+    /// Notes the call of a member if this node is empty. Only members send a header.
+    fn record_caller(&self, header: Option<&Header>, certified: Option<u64>) -> Result<()> {
+        if let Some(header) = header
+            && self.shared.check_is_empty().is_ok()
+        {
+            check_sender(&self.shared, header, certified)?;
+            self.shared.callers.lock().record(header.clone());
         }
         Ok(())
     }

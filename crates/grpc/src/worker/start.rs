@@ -17,8 +17,8 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
-use crate::calls::vacancy::check_no_leader;
-use crate::error::{Error, ErrorKind, Result};
+use crate::calls::vacancy::check_none_runs;
+use crate::error::{Error, Result};
 use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
 use crate::mailbox::Start;
 use crate::members::survivor::Survivor;
@@ -28,8 +28,6 @@ use crate::status::Phase;
 
 /// The name of the metadata record is this prefix and the cluster's id.
 const RECORD_PREFIX: &str = "grpc/";
-/// The value of the record of a removal, if another store has taken the node's number.
-const REPLACED: &[u8] = b"replaced";
 
 pub(super) enum Opened<M: Machine> {
     /// The store is empty or has moved.
@@ -157,20 +155,16 @@ pub(super) fn begin<M: Machine>(
     }
 }
 
-/// Records that the cluster has removed or replaced this node, for a later forced cluster.
-pub(super) fn record_removal(shared: &Shared, kind: ErrorKind) -> Result<()> {
+/// Records that the cluster has removed this node, for a later forced cluster.
+pub(super) fn record_removal(shared: &Shared) -> Result<()> {
     let Some(identity) = shared.identity.get() else {
         return Ok(());
-    };
-    let value = match kind {
-        ErrorKind::Replaced => REPLACED,
-        _ => &[],
     };
 
     let storage = shared.storage()?;
     let batch = storage
         .batch()
-        .put_metadata(removal_name(&identity.cluster), value);
+        .put_metadata(removal_name(&identity.cluster), []);
     Ok(batch.must_sync().write()?)
 }
 
@@ -213,7 +207,7 @@ fn stored_survivor(shared: &Shared) -> Option<Survivor> {
     })
 }
 
-/// Fails unless this node is the survivor, and its seeds have no leader. `former` is `None` in the
+/// Fails unless this node is the survivor, and no seed runs in a cluster. `former` is `None` in the
 /// store of a bare `DurableNode`. Blocks on the network.
 fn check_may_force(
     shared: &Arc<Shared>,
@@ -247,21 +241,21 @@ fn check_may_force(
     let mut addresses = options.seeds.clone();
     if let Some(former) = former {
         // These stores may form a cluster next to their former one.
-        let removal = shared.storage()?.metadata(removal_name(&former.cluster))?;
-        let was_removed = removal.is_some_and(|value| value != REPLACED);
-        if was_removed || (has_moved && former.is_sole_member()) {
+        if former.was_removed(&shared.storage()?)? || (has_moved && former.is_sole_member()) {
             return Ok(());
         }
 
-        // The seeds may omit members. A copy asks none, because it may run next to its original.
-        if !has_moved {
-            addresses.extend(former.table.members().map(|row| row.address.clone()));
+        // The seeds may omit members. A copy at a foreign address asks none, because it may run
+        // next to its original.
+        let members = Vec::from_iter(former.table.members().map(|row| row.address.clone()));
+        if !has_moved || members.contains(&options.address) {
+            addresses.extend(members);
         }
     }
 
     addresses.sort();
     addresses.dedup();
-    shared.runtime.block_on(check_no_leader(shared, &addresses))
+    shared.runtime.block_on(check_none_runs(shared, &addresses))
 }
 
 /// Forms a new cluster from the store's data, with this node as its only member. The new cluster
@@ -283,7 +277,7 @@ fn force_new_cluster<M: Machine>(
     }
 
     let was_removed = match &former {
-        Some(former) => storage.metadata(removal_name(&former.cluster))?.is_some(),
+        Some(former) => former.was_removed(&storage)?,
         None => false,
     };
 
@@ -397,6 +391,11 @@ impl Membership {
             membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
         }
         Ok(Some(membership))
+    }
+
+    /// Returns whether the node has stopped because of its removal.
+    fn was_removed(&self, storage: &RaftMachineStorage) -> Result<bool> {
+        Ok(storage.metadata(removal_name(&self.cluster))?.is_some())
     }
 
     fn is_sole_member(&self) -> bool {

@@ -257,6 +257,22 @@ async fn status_and_log_announce_the_expiry() {
     assert_eq!(status.certificate_expiry_ms(), expiry.as_millis() as u64);
 }
 
+#[tokio::test]
+async fn node_with_an_expired_certificate_is_not_ready() {
+    let mut cluster = steady(1).with_tls();
+    let expired = issue_for_hours(cluster.authority.as_ref().unwrap(), 1..2);
+    let options = cluster.options(1).tls(expired);
+    let node = cluster.start_with(1, options).await;
+    node.init().await.unwrap();
+
+    warning(&cluster.addresses[&1], "has expired").await;
+    assert_fails(
+        node.check_ready().await,
+        ErrorKind::Unavailable,
+        "has expired",
+    );
+}
+
 #[test]
 fn unusable_certificates_are_refused() {
     let authority = Authority::new("blue").unwrap();

@@ -5,13 +5,13 @@ use std::fs;
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Phase, Result};
-use raft_rocks_testkit::{small_files, until_blocking};
+use raft_rocks_testkit::{small_files, until, until_blocking};
 
 use crate::cluster::{Cluster, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
 use crate::operator::{REMEDY, has, wait_until_ready, write};
-use crate::steady::{assert_fails, steady, without_elections};
+use crate::steady::{assert_fails, steady};
 
 /// Returns the options that let the node `survivor` replace the cluster `former`.
 fn forcing(cluster: &Cluster, number: u64, former: &str, survivor: u64) -> Options {
@@ -156,19 +156,19 @@ async fn all_nodes_can_get_and_keep_the_option() {
     }
 }
 
-/// The others have just restarted, and know no leader at the first probe.
+/// Regression: the survivor refused only while a seed knew a leader, so a supervisor's next attempt
+/// succeeded during the restart of another member. The second round has no seeds to ask.
 #[tokio::test]
-async fn survivor_refuses_while_the_others_can_elect_a_leader() {
+async fn survivor_refuses_while_another_member_runs() {
     let mut cluster: Cluster = Cluster::new(3).formed().await;
     let former = id_of(cluster.node(1));
     cluster.stop_all().await;
-
     cluster.start(2).await;
-    cluster.start(3).await;
-    let patient = without_elections(forcing(&cluster, 1, &former, 1));
-    for options in [patient.clone(), patient.seeds([""; 0])] {
+
+    let options = forcing(&cluster, 1, &former, 1);
+    for options in [options.clone(), options.seeds([""; 0])] {
         let refused = attempt(&cluster, 1, options).await;
-        assert_fails(refused, ErrorKind::AlreadyExists, "remove the option");
+        assert_fails(refused, ErrorKind::AlreadyExists, &cluster.addresses[&2]);
     }
 
     let node = cluster.start(1).await;
@@ -176,14 +176,42 @@ async fn survivor_refuses_while_the_others_can_elect_a_leader() {
     assert_eq!(id_of(&node), former);
 }
 
+/// Regression: the node joined, and forced a second cluster after a power cut of all nodes.
 #[tokio::test]
-async fn survivor_proceeds_next_to_a_minority_without_a_leader() {
+async fn empty_node_with_the_option_stays_out_of_the_former_cluster() {
+    let mut cluster = steady(3).formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.wipe(3).await;
+
+    let options = forcing(&cluster, 3, &former, 3);
+    let node = cluster.start_with(3, options).await;
+    warning(&cluster.addresses[&3], "remove the option").await;
+
+    let invited = NewMember::voter(&cluster.addresses[&3]);
+    let added = cluster.node(1).add(invited).await;
+    assert_fails(added, ErrorKind::InvalidInput, "remove the option");
+    assert_eq!(node.status().phase, Phase::Empty);
+}
+
+#[tokio::test]
+async fn survivor_is_not_ready_while_the_former_majority_works_again() {
     let mut cluster: Cluster = Cluster::new(3).formed().await;
     let former = id_of(cluster.node(1));
     cluster.stop_all().await;
+    let survivor = force(&mut cluster, 1, &former).await;
+    wait_until_ready(&survivor).await;
 
+    cluster.start(2).await;
     cluster.start(3).await;
-    write(&force(&mut cluster, 2, &former).await, "x").await;
+    until("a rival", async || {
+        let error = survivor.check_ready().await.err()?;
+        error.to_string().contains(&former).then_some(())
+    })
+    .await;
+
+    cluster.stop(2).await;
+    cluster.stop(3).await;
+    wait_until_ready(&survivor).await;
 }
 
 #[tokio::test]
@@ -223,7 +251,12 @@ async fn second_restore_refuses_while_the_first_one_leads() {
     write(&force(&mut cluster, 1, &former).await, "y").await;
 
     let refused = attempt(&cluster, 2, forcing(&cluster, 2, &former, 2)).await;
-    assert_fails(refused, ErrorKind::AlreadyExists, "node 1 at");
+    assert_fails(refused, ErrorKind::AlreadyExists, "runs in cluster");
+
+    // The backup is that of node 1, but it also has the address of node 2.
+    let without_seeds = forcing(&cluster, 2, &former, 2).seeds([""; 0]);
+    let refused = attempt(&cluster, 2, without_seeds).await;
+    assert_fails(refused, ErrorKind::AlreadyExists, "runs in cluster");
 }
 
 /// Regression: after a restore, 48 of 50 indexes served as fencing tokens for a second time.
@@ -323,6 +356,7 @@ async fn cluster_of_a_removed_node_admits_only_invited_nodes() {
     cluster.node(2).leave().await.unwrap();
     cluster.wait_for_removal(2).await;
     let alone = force(&mut cluster, 2, &former).await;
+    wait_until_ready(&alone).await;
 
     cluster.stop(1).await;
     cluster.wipe(3).await;
@@ -349,5 +383,10 @@ async fn replaced_store_forces_no_cluster_next_to_its_former_one() {
     assert_fails(cluster.end_of(3).await, ErrorKind::Replaced, "has replaced");
 
     let refused = attempt(&cluster, 3, forcing(&cluster, 3, &former, 3)).await;
-    assert_fails(refused, ErrorKind::AlreadyExists, "node 1 at");
+    assert_fails(refused, ErrorKind::AlreadyExists, "runs in cluster");
+
+    cluster.wipe(1).await;
+    cluster.wipe(2).await;
+    force(&mut cluster, 3, &former).await;
+    wait_until_ready(&cluster.start(1).await).await;
 }

@@ -74,8 +74,19 @@ async fn neither_a_wiped_leader_nor_a_node_with_that_seed_accepts_init() {
 
     for number in [1, 4] {
         let result = cluster.start(number).await.init().await;
-        assert_fails(result, ErrorKind::AlreadyExists, "has lost its store");
+        assert_fails(result, ErrorKind::AlreadyExists, "lost its store");
     }
+}
+
+/// Regression: the seed did not know node 2, and advised and accepted a second `init`.
+#[tokio::test]
+async fn seed_refuses_init_after_that_of_a_node_which_is_no_seed() {
+    let mut cluster: Cluster = Cluster::new(1);
+    let seed = cluster.start(1).await;
+    cluster.start(2).await.init().await.unwrap();
+
+    warning(&cluster.addresses[&1], "add the caller to its seeds").await;
+    assert_fails(seed.init().await, ErrorKind::AlreadyExists, "node 2 at");
 }
 
 #[tokio::test]
@@ -103,7 +114,7 @@ async fn log_suggests_no_init_that_the_node_would_refuse() {
     cluster.start(1).await;
 
     let waits = format!("{} waits", cluster.addresses[&1]);
-    let line = warning(&waits, "has lost its store").await;
+    let line = warning(&waits, "lost its store").await;
     assert!(!line.contains("run init"), "{line}");
 }
 

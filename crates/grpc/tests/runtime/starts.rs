@@ -144,6 +144,8 @@ async fn clusters_of_one_with_common_seeds_report_each_other() {
             .await
             .unwrap();
         cluster.stop(number).await;
+    }
+    for number in 1..=3 {
         cluster.start(number).await;
     }
 
