@@ -70,7 +70,7 @@ test: setup ## Tests the store, DurableNode, the conformance suite, the MemStora
 	@scripts/setup test
 	@scripts/test --doc $(ENGINE)
 
-test-rest: setup ## Tests all other crates: the gRPC runtime, the openraft adapter, the tool, the server and the benchmarks
+test-rest: setup ## Tests all other crates: the gRPC runtime and its nemesis, the openraft adapter, the tool, the server and the benchmarks
 	@scripts/setup test-rest
 	@scripts/test --doc $(REST)
 
@@ -79,10 +79,10 @@ crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power
 	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
-nemesis: setup ## Checks clusters of DurableNode and of RawNode for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
+nemesis: setup ## Checks clusters of DurableNode, of RawNode and of the gRPC runtime for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
 	@scripts/setup mounts
-	@$(BUILD_ENGINE_PROGRAM) raft-rocks-node-nemesis
-	@$(STAGE) "nemesis: clusters under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-node-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
+	@$(STAGE) "build" cargo build $(REST) --test grpc_histories --bin raft-rocks-grpc-nemesis
+	@$(STAGE) "nemesis: clusters under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-grpc-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
 
 # The test kit is selected, but not compiled, so that this target and the next share their RocksDB.
 bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick); VOLUME=ext4 or xfs adds an emulated network volume (needs root)

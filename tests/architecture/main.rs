@@ -266,6 +266,20 @@ fn runtime_imports_downwards_and_uses_only_the_public_node() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
+/// The nemesis has to prove what an application can build. Other packages of the same build enable
+/// the runtime's feature `internal`, so the compiler would not object to a hidden item.
+#[test]
+fn nemesis_names_no_hidden_items_of_the_runtime() {
+    let root = workspace().join("testing/nemesis/src/lib.rs");
+    for module in Modules::read(&root, &text_of).iter() {
+        for name in module.source.paths().chain(&module.source.methods) {
+            let path = name.path.join("::");
+            let is_hidden = path.starts_with("raft_rocks_grpc::internal") || path == "listener";
+            assert!(!is_hidden, "{}:{}", module.file.display(), name.line);
+        }
+    }
+}
+
 #[test]
 fn engine_modules_import_downwards() {
     let found = breaches(&workspace().join("src/lib.rs"), &text_of);

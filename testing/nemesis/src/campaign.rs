@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum, value_parser};
 
 use crate::cluster::Cluster;
+use crate::faults::run_rounds;
 use crate::history::{Counts, History, Violation};
 use crate::plan::{Fault, Plan};
 use crate::plot;
@@ -25,26 +26,30 @@ const CONTROL_HISTORIES_MAX: u64 = 5;
 #[derive(Parser)]
 #[command(args_override_self = true)]
 pub struct Arguments {
-    /// The number of histories. Each has a new cluster, and takes about 30 seconds.
-    #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..))]
+    /// The number of histories. Each has a new cluster, and takes about 30 seconds, or with the
+    /// gRPC runtime two minutes.
+    #[arg(long, default_value_t = 6, value_parser = value_parser!(u64).range(1..))]
     histories: u64,
     /// Begins new histories for this time instead.
     #[arg(long, conflicts_with = "histories", value_parser = value_parser!(u64).range(1..))]
     minutes: Option<u64>,
+    /// Begins further histories until each kind of member has met this many power cuts.
+    #[arg(long, default_value_t = 0)]
+    power_cuts: usize,
     /// The seed of the first history. It fixes the faults, but not the timing of the processes.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// The faults of each history, separated by commas [default: each that this machine allows].
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// The kind of the members [default: each seed runs with both].
+    /// The kind of the members [default: each seed runs with all].
     #[arg(long)]
     members: Option<Kind>,
     /// Delays each fdatasync [default: 50 with every third seed, and otherwise 0].
     #[arg(long, value_parser = value_parser!(u64).range(..=100))]
     sync_millis: Option<u64>,
     /// Plants a mistake, and succeeds only if the checker rejects a history.
-    #[arg(long, conflicts_with_all = ["faults", "histories", "minutes", "members", "sync_millis"])]
+    #[arg(long, conflicts_with_all = ["faults", "histories", "minutes", "power_cuts", "sync_millis"])]
     control: Option<Control>,
     /// The directory for the plots, and for the files of a failed history.
     #[arg(long, default_value = "target/nemesis")]
@@ -66,7 +71,11 @@ impl Arguments {
         Ok(())
     }
 
-    fn is_complete(&self, histories: u64, start: Instant) -> bool {
+    fn selects(&self, kind: Kind) -> bool {
+        self.members.is_none_or(|selected| selected == kind)
+    }
+
+    fn has_run_long_enough(&self, histories: u64, start: Instant) -> bool {
         match self.minutes {
             Some(minutes) => start.elapsed().as_secs() / 60 >= minutes,
             None => histories >= self.histories,
@@ -119,12 +128,22 @@ impl Campaign<'_> {
     fn run_histories(&mut self, faults: &[Fault]) -> Result<()> {
         let arguments = self.arguments;
         let mut kinds = Kind::value_variants().to_vec();
-        kinds.retain(|kind| arguments.members.is_none_or(|selected| selected == *kind));
+        kinds.retain(|kind| arguments.selects(*kind));
         kinds.retain(|kind| faults.iter().any(|fault| fault.applies_to(*kind)));
+        ensure!(
+            !kinds.is_empty(),
+            "these faults need the gRPC runtime, which this program lacks; use make nemesis"
+        );
+        ensure!(
+            arguments.power_cuts == 0 || faults.iter().any(|fault| fault.is_power_cut()),
+            "none of the faults is a power cut; add one, run as root, or leave out --power-cuts"
+        );
 
         let start = Instant::now();
         for (histories, kind) in (0..).zip(kinds.iter().cycle()) {
-            if arguments.is_complete(histories, start) {
+            let mut cuts = self.summaries.values().map(Summary::power_cuts);
+            let lacks_cuts = cuts.any(|cuts| cuts < arguments.power_cuts);
+            if arguments.has_run_long_enough(histories, start) && !lacks_cuts {
                 break;
             }
             let seed = arguments.seed.wrapping_add(histories / kinds.len() as u64);
@@ -159,9 +178,15 @@ impl Campaign<'_> {
     }
 
     fn run_control(&mut self, control: Control) -> Result<()> {
-        let flags = format!("--control {}", flag_value(&control));
+        let name = flag_value(&control);
+        let mut kinds = control.kinds().iter().copied();
+        let Some(kind) = kinds.find(|kind| self.arguments.selects(*kind)) else {
+            bail!("the control {name} does not apply to these members; leave out --members");
+        };
+
+        let flags = format!("--control {name} --members {}", flag_value(&kind));
         for offset in 0..CONTROL_HISTORIES_MAX {
-            let plan = Plan::of_control(self.arguments.seed.wrapping_add(offset), control);
+            let plan = Plan::of_control(self.arguments.seed.wrapping_add(offset), kind, control);
             match self.run_and_report(&plan, &flags) {
                 Err(error) if error.is::<Violation>() => {
                     println!("the checker has rejected the control, as it must: {error}");
@@ -187,7 +212,11 @@ impl Campaign<'_> {
         fs::write(dir.join("plan.txt"), format!("{repeat}\n{plan:#?}\n"))?;
 
         let cluster = Cluster::new(plan, self.images.as_ref(), &dir)?;
-        run_history(&cluster, plan);
+        #[cfg(feature = "grpc")]
+        if kind == Kind::Grpc {
+            crate::certificates::issue(&cluster.certificates, plan.nodes_max())?;
+        }
+        run_history(&cluster, || run_rounds(&cluster));
 
         let history = cluster.history.lock();
         let verdict = history.check();

@@ -14,13 +14,20 @@ use crate::cluster::Cluster;
 use crate::member::Member;
 use crate::protocol::{KEYS, Kind, Request, Response};
 
-/// The time between two calls on each member.
-pub const CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The calls on each member after which the clients choose another key.
 const CALLS_PER_KEY: u64 = 4;
 /// The backlog from which a member gets ever fewer calls. Each concurrent call on a key can double
 /// the work of the checker.
 const FULL_RATE_BACKLOG: usize = 4;
+
+/// Returns the time between two calls on each member.
+pub fn call_interval(kind: Kind) -> Duration {
+    match kind {
+        Kind::DurableNode | Kind::RawNodes => Duration::from_millis(5),
+        // All members accept swaps, so the cluster gets about as many as with the other kinds.
+        Kind::Grpc => Duration::from_millis(15),
+    }
+}
 
 pub struct Clients {
     rng: Rng,
@@ -39,7 +46,7 @@ impl Clients {
             steps: 0,
             key: 0,
             keys_per_step: match kind {
-                Kind::DurableNode => 1,
+                Kind::DurableNode | Kind::Grpc => 1,
                 // These keys belong to different groups, whose entries then share batches.
                 Kind::RawNodes => 3,
             },
@@ -47,8 +54,8 @@ impl Clients {
         }
     }
 
-    /// Begins swaps or reads on each member. Only those that take themselves for the leader
-    /// accept a swap.
+    /// Begins swaps or reads on each member. The runtime forwards a swap, which the other kinds
+    /// accept only if they take themselves for the leader.
     pub fn step(&mut self, cluster: &Cluster) {
         self.steps += 1;
         if self.steps.is_multiple_of(CALLS_PER_KEY) {

@@ -1,5 +1,6 @@
 //! The members of one history, their supervisor, and the work of their operator.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,37 +11,53 @@ use raft_rocks_demo::free_addresses;
 use raft_rocks_testkit::DEADLINE;
 
 use crate::history::{History, SUCCESSES_MIN};
-use crate::member::Member;
+use crate::member::{Member, ids};
+use crate::network::Network;
 use crate::plan::Plan;
-use crate::protocol::{Replica, Request, Response, Settings, Start};
+use crate::protocol::{Endpoint, Kind, Replica, Request, Response, Settings, Start};
 use crate::volume::{Images, Volume};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Cluster<'a> {
     pub history: Arc<Mutex<History>>,
+    pub plan: &'a Plan,
+    pub network: Network,
+    /// The directory with the certificates for the gRPC runtime.
+    pub certificates: PathBuf,
     /// The members that are not retired, by ascending id.
     members: Mutex<Vec<Arc<Member>>>,
-    plan: &'a Plan,
     images: Option<&'a Images>,
     /// The directory for the files of the history.
-    dir: &'a Path,
+    dir: PathBuf,
+    /// The addresses at which the nodes from 1 on listen.
     addresses: Vec<String>,
     epoch: SystemTime,
 }
 
 impl<'a> Cluster<'a> {
-    pub fn new(plan: &'a Plan, images: Option<&'a Images>, dir: &'a Path) -> Result<Self> {
-        // Each round adds at most one node.
-        let addresses = free_addresses(plan.setup.voters as usize + plan.rounds.len())?;
+    pub fn new(plan: &'a Plan, images: Option<&'a Images>, dir: &Path) -> Result<Self> {
+        let addresses = free_addresses(plan.nodes_max() as usize)?;
         Ok(Cluster {
             history: Arc::new(Mutex::new(History::new())),
-            members: Mutex::default(),
             plan,
+            network: Network::default(),
+            certificates: dir.join("certificates"),
+            members: Mutex::default(),
             images,
-            dir,
+            dir: dir.to_owned(),
             addresses,
             epoch: SystemTime::now(),
+        })
+    }
+
+    /// Returns a separate cluster with the same certificates, whose files are among those of this.
+    pub fn new_foreign(&self, plan: &'a Plan) -> Result<Self> {
+        let dir = tempfile::TempDir::with_prefix_in("foreign-", &self.dir)?.keep();
+        Ok(Cluster {
+            certificates: self.certificates.clone(),
+            epoch: self.epoch,
+            ..Cluster::new(plan, self.images, &dir)?
         })
     }
 
@@ -62,9 +79,54 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Creates a member under the next id, and waits until its first start is complete.
-    pub fn add_member(&self, start: Start) -> Result<u64> {
+    /// Creates the members of a new cluster. In the runtime, all of them are seeds of each.
+    pub fn add_initial_members(&self) -> Result<()> {
+        let ids = 1..=self.plan.setup.voters;
+        let endpoints = ids.clone().map(|id| self.open_endpoint(id));
+        let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
+        let seeds = Vec::from_iter(endpoints.iter().flatten().map(|endpoint| endpoint.address));
+
+        for (id, mut endpoint) in ids.zip(endpoints) {
+            if let Some(endpoint) = &mut endpoint {
+                endpoint.seeds.clone_from(&seeds);
+            }
+            self.add_member(id, Start::Bootstrap, endpoint)?;
+        }
+        Ok(())
+    }
+
+    /// Creates a node under the next id, which is to join the cluster.
+    pub fn add_joiner(&self) -> Result<Arc<Member>> {
         let id = self.members.lock().last().map_or(1, |last| last.id + 1);
+        self.add_member(id, Start::Join, self.open_endpoint(id)?)
+    }
+
+    /// Opens a relay to the node `id`, whose seeds are the current members. Returns `None` for the
+    /// kinds with the transport of the guide.
+    fn open_endpoint(&self, id: u64) -> Result<Option<Endpoint>> {
+        if self.plan.setup.kind != Kind::Grpc {
+            return Ok(None);
+        }
+
+        let listen = self.addresses.get(id as usize - 1);
+        let listen = listen.context("too many nodes")?.parse()?;
+        Ok(Some(Endpoint {
+            address: self.network.open(id, listen)?,
+            listen,
+            seeds: self.announced_addresses()?,
+            certificates: self.certificates.clone(),
+        }))
+    }
+
+    pub fn announced_addresses(&self) -> Result<Vec<SocketAddr>> {
+        self.members()
+            .iter()
+            .map(|member| Ok(member.endpoint()?.address))
+            .collect()
+    }
+
+    /// Creates a member, and waits until its first start is complete.
+    fn add_member(&self, id: u64, start: Start, endpoint: Option<Endpoint>) -> Result<Arc<Member>> {
         let log_path = self.dir.join(format!("node-{id}.log"));
         let volume = match self.images {
             Some(images) => {
@@ -82,6 +144,7 @@ impl<'a> Cluster<'a> {
             setup: self.plan.setup,
             unreachable: Vec::new(),
             epoch: self.epoch,
+            endpoint,
         };
         let member = Arc::new(Member::new(
             settings,
@@ -93,8 +156,15 @@ impl<'a> Cluster<'a> {
 
         self.wait_for(&format!("the first start of node {id}"), || {
             let response = member.ask(&Request::SetUnreachable(Vec::new()));
-            (response == Response::Done).then_some(id)
-        })
+            (response == Response::Done).then_some(())
+        })?;
+        Ok(member)
+    }
+
+    /// Drops the messages from `sender` to the nodes `receivers`, and no others of it.
+    pub fn set_unreachable(&self, sender: &Member, receivers: &[u64]) {
+        self.network.set_unreachable(sender.id, receivers);
+        sender.set_unreachable(receivers);
     }
 
     /// Ends a member for good, and verifies its store.
@@ -131,14 +201,19 @@ impl<'a> Cluster<'a> {
             .find(|member| member.ask(&Request::CheckLead) == Response::Done)
     }
 
-    /// Waits until the group has acknowledged further calls, and each member has applied them.
-    pub fn wait_for_service(&self) -> Result<()> {
+    /// Waits until the group has acknowledged further calls.
+    pub fn wait_for_progress(&self) -> Result<()> {
         let before = self.history.lock().counts;
         self.wait_for("new swaps and reads", || {
             let now = self.history.lock().counts;
             let successes = (now.swaps - before.swaps).min(now.reads - before.reads);
             (successes >= SUCCESSES_MIN).then_some(())
-        })?;
+        })
+    }
+
+    /// Waits until the group has acknowledged further calls, and each member has applied them.
+    pub fn wait_for_service(&self) -> Result<()> {
+        self.wait_for_progress()?;
 
         // A node that has lost its writes in a control may never serve again.
         if self.plan.setup.control.is_some() {
@@ -149,9 +224,30 @@ impl<'a> Cluster<'a> {
             self.wait_for(&format!("a read on node {}", member.id), || {
                 read_replica(&member)
             })?;
+            if self.plan.setup.kind == Kind::Grpc {
+                self.wait_for_all_voters(&member)?;
+                self.wait_until_ready(&member)?;
+            }
             member.forget_full_disk();
         }
         Ok(())
+    }
+
+    /// Waits until a runtime lists exactly the members as its voters, and no learner.
+    pub fn wait_for_all_voters(&self, member: &Member) -> Result<()> {
+        let voters = ids(&self.members());
+        let goal = format!("the voters {voters:?} on node {}", member.id);
+        self.wait_for(&goal, || {
+            let replica = read_replica(member)?;
+            (replica.voters == voters && replica.learners.is_empty()).then_some(())
+        })
+    }
+
+    /// Waits until a runtime passes the probe for readiness.
+    pub fn wait_until_ready(&self, member: &Member) -> Result<()> {
+        self.wait_for(&format!("the readiness of node {}", member.id), || {
+            member.is_ready().then_some(())
+        })
     }
 
     /// Waits until each request to a running process has its outcome. The clients must have ended.
@@ -228,7 +324,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn read_replica(member: &Member) -> Option<Replica> {
+pub fn read_replica(member: &Member) -> Option<Replica> {
     match member.ask(&Request::GetReplica) {
         Response::Replica(replica) => Some(replica),
         _ => None,

@@ -1,5 +1,7 @@
 //! The injection of faults. Each function here also ends the fault that it begins.
 
+mod runtime;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread;
@@ -11,9 +13,9 @@ use nix::sys::signal::Signal;
 
 use crate::background::repeat_during;
 use crate::cluster::Cluster;
-use crate::member::Member;
+use crate::member::{Member, ids};
 use crate::plan::{Fault, Round};
-use crate::protocol::Start;
+use crate::protocol::Kind;
 
 /// The length of a fault: from less than an election timeout to more than a node's timeout of
 /// requests.
@@ -27,8 +29,15 @@ const SLOW_SYNC_MILLIS: [u64; 4] = [50, 150, 300, 1500];
 /// The time after which a greedy program takes the disk space that a node has freed.
 const TOP_UP_INTERVAL: Duration = Duration::from_millis(20);
 
+pub fn run_rounds(cluster: &Cluster) -> Result<()> {
+    let rounds = &cluster.plan.rounds;
+    rounds
+        .iter()
+        .try_for_each(|round| run_round(cluster, *round))
+}
+
 /// Injects the faults of a round into a healthy cluster, and waits until it is healthy again.
-pub fn run_round(cluster: &Cluster, round: Round) -> Result<()> {
+fn run_round(cluster: &Cluster, round: Round) -> Result<()> {
     let mut nemesis = Nemesis {
         cluster,
         rng: Rng::with_seed(round.seed),
@@ -54,6 +63,7 @@ impl Nemesis<'_> {
     fn strike(&mut self, fault: Fault) -> Result<()> {
         let mut victims = self.choose_order(fault);
         let others = victims.split_off(self.choose_count(fault, victims.len()));
+        let first = victims.first().context("no victim")?;
         let position = self
             .cluster
             .history
@@ -70,7 +80,20 @@ impl Nemesis<'_> {
             Fault::FullDisk => self.fill_disks(&victims),
             Fault::SlowSyncs => self.slow_syncs(&victims),
             Fault::Handover => self.operate(HANDOVER_MILLIS, |cluster| cluster.hand_over()),
-            Fault::Replacement => self.replace(victims.first().context("no victim")?),
+            Fault::Replacement if self.cluster.plan.setup.kind == Kind::Grpc => {
+                self.replace_by_removal(first)
+            }
+            Fault::Replacement => self.replace(first),
+            Fault::HangingDisk => self.hang_disk(first),
+            Fault::CorruptFiles => self.corrupt_files(first),
+            Fault::WipeOne | Fault::WipeAll => self.wipe_in_turn(&victims),
+            Fault::Removal => self.remove_and_invite(first),
+            Fault::Move => self.move_away(first),
+            Fault::RollingRestart => self.restart_in_turn(&victims),
+            Fault::ForeignCluster => self.connect_foreign_cluster(),
+            Fault::RepeatedInit => self.repeat_init(&victims),
+            Fault::InitAfterWipe => self.init_after_wipe(first),
+            Fault::InitWithOwnSeed => self.init_with_own_seed(first),
         };
 
         self.cluster.history.lock().end_strike(position);
@@ -82,7 +105,7 @@ impl Nemesis<'_> {
         let mut members = self.cluster.members();
         self.rng.shuffle(&mut members);
 
-        if fault == Fault::Handover || self.rng.u8(..3) == 0 {
+        if matches!(fault, Fault::Handover | Fault::HangingDisk) || self.rng.u8(..3) == 0 {
             members.sort_by_key(|member| member.id != self.leader);
         }
         members
@@ -90,13 +113,26 @@ impl Nemesis<'_> {
 
     fn choose_count(&mut self, fault: Fault, members: usize) -> usize {
         match fault {
-            Fault::CutOne | Fault::Handover | Fault::Replacement => 1,
+            Fault::CutOne
+            | Fault::Handover
+            | Fault::Replacement
+            | Fault::HangingDisk
+            | Fault::CorruptFiles
+            | Fault::WipeOne
+            | Fault::Removal
+            | Fault::Move
+            | Fault::InitAfterWipe
+            | Fault::InitWithOwnSeed => 1,
             Fault::Pause | Fault::OneWayPartition | Fault::TwoWayPartition => {
                 self.rng.usize(1..=members / 2)
             }
             Fault::Kill | Fault::FullDisk | Fault::SlowSyncs => self.rng.usize(1..=members),
             Fault::CutMajority => members / 2 + 1,
-            Fault::CutAll => members,
+            Fault::CutAll
+            | Fault::WipeAll
+            | Fault::RollingRestart
+            | Fault::ForeignCluster
+            | Fault::RepeatedInit => members,
         }
     }
 
@@ -170,13 +206,13 @@ impl Nemesis<'_> {
     fn partition(&mut self, directions: &[(&Side, &Side)]) -> Result<()> {
         for &(senders, receivers) in directions {
             for sender in senders {
-                sender.set_unreachable(&ids(receivers));
+                self.cluster.set_unreachable(sender, &ids(receivers));
             }
         }
 
         self.hold()?;
         for member in self.cluster.members() {
-            member.set_unreachable(&[]);
+            self.cluster.set_unreachable(&member, &[]);
         }
         Ok(())
     }
@@ -217,7 +253,7 @@ impl Nemesis<'_> {
     }
 
     fn replace(&mut self, old: &Member) -> Result<()> {
-        let new = self.cluster.add_member(Start::Join)?;
+        let new = self.cluster.add_joiner()?.id;
         let is_lost = self.rng.bool();
         if is_lost {
             self.cluster.retire(old)?;
@@ -246,7 +282,3 @@ impl Nemesis<'_> {
 
 /// The members on one side of a partition.
 type Side = [Arc<Member>];
-
-fn ids(members: &[Arc<Member>]) -> Vec<u64> {
-    members.iter().map(|member| member.id).collect()
-}

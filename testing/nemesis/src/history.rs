@@ -110,6 +110,8 @@ pub struct Counts {
     pub shared_batches: u64,
     pub fetches: u64,
     pub compactions: u64,
+    pub interruptions: u64,
+    pub wiped_volumes: u64,
     pub stops_on_full_disks: u64,
     pub verified_stores: u64,
 }

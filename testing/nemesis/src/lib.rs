@@ -2,18 +2,23 @@
 //!
 //! A *history* is the life of one cluster. Its seed gives a `plan`, whose `faults` strike the
 //! `cluster` while the `clients` swap and read registers. Each `member` of the cluster is a process
-//! of this program that runs a `node`: a `DurableNode`, or eight plain `RawNode`s on one store.
-//! `run` puts these parts together, and the `campaign` repeats that with further seeds.
+//! of this program that runs a `node`: a `DurableNode`, eight plain `RawNode`s on one store, or,
+//! with the feature `grpc`, the gRPC runtime. Only the last kind needs the `network` and the
+//! `operator`. `run` puts these parts together, and the `campaign` repeats that with further seeds.
 #![cfg(target_os = "linux")]
 
 mod background;
 mod campaign;
+#[cfg(feature = "grpc")]
+mod certificates;
 mod clients;
 mod cluster;
 mod faults;
 mod history;
 mod member;
+mod network;
 mod node;
+mod operator;
 mod plan;
 mod plot;
 mod protocol;

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::io::Write;
+use std::net::SocketAddr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
@@ -17,7 +19,8 @@ use raft_rocks_demo::{Process, address_variables};
 
 use crate::history::History;
 use crate::protocol::{
-    EXIT_STORAGE_FULL, Event, Request, Response, SETTINGS_VARIABLE, Settings, Start,
+    Admin, EXIT_STORAGE_FULL, Endpoint, Event, Request, Response, SETTINGS_VARIABLE, Settings,
+    Start,
 };
 use crate::volume::Volume;
 
@@ -59,6 +62,13 @@ struct State {
     /// Whether a fault keeps the supervisor from starting a process.
     is_held_down: bool,
     is_disk_full: bool,
+    /// The exit that the current fault may cause, in any number of processes.
+    allowed_exit: Option<AllowedExit>,
+}
+
+struct AllowedExit {
+    code: u8,
+    has_occurred: bool,
 }
 
 /// Invariants:
@@ -87,6 +97,7 @@ impl Member {
                 running: None,
                 is_held_down: false,
                 is_disk_full: false,
+                allowed_exit: None,
             }),
             volume: Mutex::new(volume),
             log_path,
@@ -103,9 +114,7 @@ impl Member {
             return Ok(());
         }
 
-        if let Some(running) = state.running.take() {
-            self.reap(running)?;
-        }
+        self.reap(&mut state)?;
         if !state.is_held_down {
             state.running = Some(self.spawn(&state, addresses)?);
             state.settings.start = Start::Restart;
@@ -113,19 +122,24 @@ impl Member {
         Ok(())
     }
 
-    fn spawn(&self, state: &State, addresses: &[String]) -> Result<Running> {
-        let log = File::options()
-            .append(true)
-            .create(true)
-            .open(&self.log_path)?;
+    fn open_log(&self) -> Result<File> {
+        let mut options = File::options();
+        Ok(options.append(true).create(true).open(&self.log_path)?)
+    }
 
+    /// Adds a line about a fault to the log of the processes.
+    pub fn note(&self, text: &str) -> Result<()> {
+        Ok(writeln!(self.open_log()?, "NEMESIS {text}")?)
+    }
+
+    fn spawn(&self, state: &State, addresses: &[String]) -> Result<Running> {
         // This path stays valid if a build replaces the program during a long run.
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0(format!("{} (node {})", env!("CARGO_PKG_NAME"), self.id))
             .env(SETTINGS_VARIABLE, serde_json::to_string(&state.settings)?)
             .envs(address_variables(addresses))
-            .stderr(log);
+            .stderr(self.open_log()?);
         end_with_this_thread(&mut command);
 
         let pending = Arc::new(Pending::default());
@@ -147,9 +161,19 @@ impl Member {
         })
     }
 
-    /// Waits for the end of a process, and judges it (invariant 1).
-    fn reap(&self, mut running: Running) -> Result<()> {
+    /// Waits for the end of the process, if there is one, and judges it (invariant 1).
+    fn reap(&self, state: &mut State) -> Result<()> {
+        let Some(mut running) = state.running.take() else {
+            return Ok(());
+        };
         let status = running.process.wait()?;
+
+        if let Some(allowed) = &mut state.allowed_exit
+            && status.code() == Some(allowed.code.into())
+        {
+            allowed.has_occurred = true;
+            return Ok(());
+        }
 
         let mut history = self.history.lock();
         if !running.excuses.explain(status) {
@@ -196,6 +220,15 @@ impl Member {
             .unwrap_or(Response::Unknown)
     }
 
+    /// Makes a call of the runtime's operator, and waits for its response.
+    pub fn admin(&self, call: Admin) -> Response {
+        self.ask(&Request::Admin(call))
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.admin(Admin::CheckReady) == Response::Done
+    }
+
     /// Returns the number of requests without a response, or `None` if the member is down.
     pub fn backlog(&self) -> Option<usize> {
         let state = self.state.lock();
@@ -216,8 +249,52 @@ impl Member {
 
     /// Waits until a killed process has ended.
     pub fn wait(&self) -> Result<()> {
-        let running = self.state.lock().running.take();
-        running.map_or(Ok(()), |running| self.reap(running))
+        self.reap(&mut self.state.lock())
+    }
+
+    /// Lets processes end with this exit code, or with `None` no longer. The supervisor restarts
+    /// them as always.
+    pub fn allow_exit(&self, code: Option<u8>) {
+        self.state.lock().allowed_exit = code.map(|code| AllowedExit {
+            code,
+            has_occurred: false,
+        });
+    }
+
+    /// Returns whether a process has ended with the code of [`allow_exit`](Self::allow_exit).
+    pub fn has_exited(&self) -> bool {
+        let state = self.state.lock();
+        let allowed = state.allowed_exit.as_ref();
+        allowed.is_some_and(|allowed| allowed.has_occurred)
+    }
+
+    pub fn endpoint(&self) -> Result<Endpoint> {
+        let endpoint = self.state.lock().settings.endpoint.clone();
+        endpoint.context("this fault needs the gRPC runtime")
+    }
+
+    /// Changes the endpoint of later processes.
+    pub fn set_endpoint(&self, endpoint: Endpoint) {
+        self.state.lock().settings.endpoint = Some(endpoint);
+    }
+
+    /// Kills the process, and starts the next one on an empty volume, with these seeds.
+    pub fn wipe(&self, seeds: Vec<SocketAddr>) -> Result<()> {
+        self.kill()?;
+        self.wait()?;
+
+        self.volume.lock().wipe()?;
+        self.note("has wiped the volume")?;
+        self.history.lock().counts.wiped_volumes += 1;
+
+        // The causes of the former store's exits are gone with it.
+        self.allow_exit(None);
+        self.set_endpoint(Endpoint {
+            seeds,
+            ..self.endpoint()?
+        });
+        self.release();
+        Ok(())
     }
 
     pub fn release(&self) {
@@ -231,7 +308,8 @@ impl Member {
         Ok(())
     }
 
-    /// Makes this and later processes drop their messages to the nodes `ids`.
+    /// Tells this and later processes that their messages do not reach the nodes `ids`. With the
+    /// transport of the guide, they drop those themselves.
     pub fn set_unreachable(&self, ids: &[u64]) {
         self.state.lock().settings.unreachable = ids.to_vec();
         self.send(&Request::SetUnreachable(ids.to_vec()), drop);
@@ -278,6 +356,10 @@ impl Member {
         self.history.lock().counts.verified_stores += 1;
         Ok(())
     }
+}
+
+pub fn ids(members: &[Arc<Member>]) -> Vec<u64> {
+    members.iter().map(|member| member.id).collect()
 }
 
 /// Lets the kernel kill the process when the thread that starts it ends, even during a pause.

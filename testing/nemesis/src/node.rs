@@ -1,7 +1,10 @@
-//! The process under test, which serves the registers with the TCP transport of the guide.
+//! The process under test, which serves the registers with the TCP transport of the guide, or
+//! with the gRPC runtime.
 
 mod common;
 mod durable;
+#[cfg(feature = "grpc")]
+mod grpc;
 #[path = "../../../examples/replicated_map.rs"]
 #[expect(dead_code, reason = "only the transport is used")]
 mod guide;
@@ -43,6 +46,10 @@ fn run(settings: &str) -> MachineResult<ExitCode> {
             Server::<InStore>::start(settings).map(Server::serve)
         }
         Kind::DurableNode => Server::<InMemory>::start(settings).map(Server::serve),
+        #[cfg(feature = "grpc")]
+        Kind::Grpc => grpc::run(settings),
+        #[cfg(not(feature = "grpc"))]
+        Kind::Grpc => Err("this program lacks the gRPC runtime".into()),
     }
 }
 

@@ -35,6 +35,28 @@ pub enum Fault {
     CutMajority,
     /// A power cut of all nodes.
     CutAll,
+    /// The syncs of the leader do not return, while the others have to serve.
+    HangingDisk,
+    /// The files of one node are corrupted until it notices, and its volume is then wiped.
+    CorruptFiles,
+    /// One node starts with an empty volume.
+    WipeOne,
+    /// All volumes are wiped in turn, each as soon as the previous node is ready.
+    WipeAll,
+    /// A member is removed, wiped, and invited again under its number.
+    Removal,
+    /// A node starts at a new address.
+    Move,
+    /// All nodes shut down in turn, each as soon as the previous one is ready.
+    RollingRestart,
+    /// The connections of another cluster, with the same authority and numbers, reach this one.
+    ForeignCluster,
+    /// Each member gets init again.
+    RepeatedInit,
+    /// A node gets init after the wipe of its volume.
+    InitAfterWipe,
+    /// A node whose only seed is itself gets init after the wipe of its volume.
+    InitWithOwnSeed,
 }
 
 impl Fault {
@@ -48,15 +70,33 @@ impl Fault {
 
     /// Returns whether members of this kind are built to handle the fault.
     pub fn applies_to(self, kind: Kind) -> bool {
-        let needs_driver = matches!(
-            self,
-            Fault::FullDisk | Fault::SlowSyncs | Fault::Handover | Fault::Replacement
-        );
-        kind == Kind::DurableNode || !needs_driver
+        match self {
+            Fault::Kill
+            | Fault::Pause
+            | Fault::OneWayPartition
+            | Fault::TwoWayPartition
+            | Fault::CutOne
+            | Fault::CutMajority
+            | Fault::CutAll => true,
+            Fault::FullDisk | Fault::SlowSyncs | Fault::Handover | Fault::Replacement => {
+                kind != Kind::RawNodes
+            }
+            _ => kind == Kind::Grpc,
+        }
     }
 
     pub fn needs_image(self) -> bool {
         self == Fault::FullDisk || self.is_power_cut()
+    }
+}
+
+impl Control {
+    /// Returns the kinds of members that can make this mistake. The first is the default.
+    pub fn kinds(self) -> &'static [Kind] {
+        match self {
+            Control::NoSync | Control::LocalReads => &[Kind::DurableNode, Kind::Grpc],
+            Control::EarlyAck => &[Kind::RawNodes],
+        }
     }
 }
 
@@ -74,6 +114,17 @@ impl fmt::Display for Fault {
             Fault::CutOne => "power cut of one",
             Fault::CutMajority => "power cut of a majority",
             Fault::CutAll => "power cut of all",
+            Fault::HangingDisk => "hanging disk",
+            Fault::CorruptFiles => "corrupt files",
+            Fault::WipeOne => "wipe of one volume",
+            Fault::WipeAll => "wipe of all volumes",
+            Fault::Removal => "removal and join",
+            Fault::Move => "move",
+            Fault::RollingRestart => "rolling restart",
+            Fault::ForeignCluster => "foreign cluster",
+            Fault::RepeatedInit => "repeated init",
+            Fault::InitAfterWipe => "init after a wipe",
+            Fault::InitWithOwnSeed => "init with its own seed",
         })
     }
 }
@@ -138,13 +189,18 @@ impl Plan {
         }
     }
 
+    /// Returns the highest id that a node can get. Each round adds at most one node.
+    pub fn nodes_max(&self) -> u64 {
+        self.setup.voters + self.rounds.len() as u64
+    }
+
     /// Returns a plan with a mistake, and the fault that exposes it.
-    pub fn of_control(seed: u64, control: Control) -> Self {
-        let (kind, faults) = match control {
-            Control::NoSync => (Kind::DurableNode, vec![Fault::CutAll; 2]),
-            Control::LocalReads => (Kind::DurableNode, vec![Fault::TwoWayPartition; 2]),
+    pub fn of_control(seed: u64, kind: Kind, control: Control) -> Self {
+        let faults = match control {
+            Control::NoSync => vec![Fault::CutAll; 2],
+            Control::LocalReads => vec![Fault::TwoWayPartition; 2],
             // A cut loses only a few swaps here, whose keys may get no further call.
-            Control::EarlyAck => (Kind::RawNodes, vec![Fault::CutAll; 4]),
+            Control::EarlyAck => vec![Fault::CutAll; 4],
         };
 
         let mut plan = Plan::new(seed, kind, &faults);

@@ -10,9 +10,12 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::history::{Call, History, Strike};
+use crate::plan::Fault;
 
-const SIZE: (u32, u32) = (1130, 640);
-const LANES_HEIGHT: u32 = 200;
+const WIDTH: u32 = 1130;
+/// The height of the title and the latencies.
+const BASE_HEIGHT: u32 = 440;
+const LANE_HEIGHT: u32 = 18;
 const LABELS_WIDTH: u32 = 170;
 const RIGHT_MARGIN: u32 = 30;
 const FONT: (&str, u32) = ("sans-serif", 16);
@@ -32,24 +35,31 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// Draws a history into an SVG file.
 pub fn draw(history: &History, title: &str, path: &Path) -> Result<()> {
-    let root = SVGBackend::new(path, SIZE).into_drawing_area();
+    let faults = BTreeSet::from_iter(history.strikes.iter().map(|strike| strike.fault));
+    let lanes_height = LANE_HEIGHT * (faults.len() as u32 + 1);
+
+    let root = SVGBackend::new(path, (WIDTH, BASE_HEIGHT + lanes_height)).into_drawing_area();
     root.fill(&WHITE)?;
     let body = root
         .margin(8, 8, 0, RIGHT_MARGIN)
         .titled(title, ("sans-serif", 22))?;
-    let (lanes, latencies) = body.split_vertically(LANES_HEIGHT);
+    let (lanes, latencies) = body.split_vertically(lanes_height);
 
     let seconds = history
         .calls
         .last()
         .map_or(1.0, |call| call.time.end.as_secs_f64());
-    draw_lanes(&lanes, &history.strikes, seconds)?;
+    draw_lanes(&lanes, faults, &history.strikes, seconds)?;
     draw_latencies(&latencies, history, seconds)?;
     Ok(root.present()?)
 }
 
-fn draw_lanes(area: &Area, strikes: &[Strike], seconds: f64) -> Result<()> {
-    let faults = BTreeSet::from_iter(strikes.iter().map(|strike| strike.fault));
+fn draw_lanes(
+    area: &Area,
+    faults: BTreeSet<Fault>,
+    strikes: &[Strike],
+    seconds: f64,
+) -> Result<()> {
     let mut chart = ChartBuilder::on(area)
         .margin_top(8)
         .y_label_area_size(LABELS_WIDTH)

@@ -1,5 +1,6 @@
 //! The settings of a node's process, and the lines of JSON on its standard input and output.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -10,6 +11,19 @@ pub const SETTINGS_VARIABLE: &str = "RAFT_ROCKS_NEMESIS_NODE";
 
 /// The exit code of a node that has stopped for lack of disk space.
 pub const EXIT_STORAGE_FULL: u8 = 3;
+
+/// The exit code of a runtime whose store is corrupt.
+pub const EXIT_CORRUPT: u8 = 4;
+
+/// The exit code of a runtime that its cluster has removed.
+pub const EXIT_REMOVED: u8 = 5;
+
+/// The exit code of a runtime after [`Request::Shutdown`].
+pub const EXIT_SHUT_DOWN: u8 = 6;
+
+/// A runtime connects from an IP address whose last byte is its id plus this. The kernel would
+/// choose 1.
+pub const SENDER_OFFSET: u8 = 100;
 
 /// The number of registers, whose keys begin at 0.
 pub const KEYS: u64 = 64;
@@ -27,8 +41,21 @@ pub struct Settings {
     pub unreachable: Vec<u64>,
     /// The beginning of the history, from which the times in all logs count.
     pub epoch: SystemTime,
+    /// The place in the network, for [`Kind::Grpc`].
+    pub endpoint: Option<Endpoint>,
 }
 
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The address that the node announces, which is that of its relay.
+    pub address: SocketAddr,
+    pub listen: SocketAddr,
+    pub seeds: Vec<SocketAddr>,
+    /// The directory with the certificates of all nodes.
+    pub certificates: PathBuf,
+}
+
+/// The runtime ignores this, because all its starts are alike.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Start {
     Bootstrap,
@@ -45,6 +72,9 @@ pub enum Kind {
     DurableNode,
     /// Eight plain RawNodes on one store, with fixed members and asynchronous writes.
     RawNodes,
+    /// The gRPC runtime, with mutual TLS.
+    #[cfg_attr(not(feature = "grpc"), value(skip))]
+    Grpc,
 }
 
 /// The settings that all nodes of a cluster share.
@@ -68,7 +98,7 @@ pub struct Setup {
 pub enum Control {
     /// The stores have FsyncPolicy::Never, and all nodes lose power.
     NoSync,
-    /// A node that is cut off from the majority serves reads without DurableNode::read.
+    /// A node that is cut off from the majority serves reads from its own state.
     LocalReads,
     /// Plain RawNodes acknowledge their writes before on_durable, and all nodes lose power.
     EarlyAck,
@@ -105,10 +135,33 @@ pub enum Request {
         old: u64,
         new: u64,
     },
+    /// A request that only the runtime serves.
+    Admin(Admin),
     /// Replaces [`Settings::unreachable`].
     SetUnreachable(Vec<u64>),
     /// Replaces [`Setup::sync_delay`] until the process ends.
     SetSyncDelay(Duration),
+}
+
+/// A call of the runtime's operator. Most have the names of the handle's methods.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Admin {
+    Init,
+    CheckReady,
+    Add {
+        id: u64,
+        address: SocketAddr,
+    },
+    Remove {
+        id: u64,
+    },
+    ConfirmMove,
+    Shutdown,
+    GetTerm,
+    /// Reads the whole store, and succeeds if it is intact.
+    Scrub,
+    /// Makes all earlier writes of the store durable.
+    Sync,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -116,7 +169,12 @@ pub enum Response {
     /// The register that a read has found, or that a swap has replaced.
     Register(Register),
     Replica(Replica),
+    Term(u64),
     Done,
+    /// The node refuses `init`, because there is a cluster.
+    AlreadyExists,
+    /// The scrub has found corruption.
+    Corrupt,
     /// The request has had no effect, and will have none.
     Refused,
     Unknown,
@@ -124,7 +182,8 @@ pub enum Response {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Replica {
-    /// The applied index of each group.
+    /// The applied index of each group. The runtime adds the number of swaps, because it cannot
+    /// read its index and its registers at the same moment.
     pub applied_indexes: Vec<u64>,
     /// The voters of both halves of a joint configuration, in ascending order.
     pub voters: Vec<u64>,

@@ -5,48 +5,51 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::background::repeat_during;
-use crate::clients::{self, CALL_INTERVAL, Clients};
+use crate::clients::{self, Clients, call_interval};
 use crate::cluster::Cluster;
-use crate::faults::run_round;
-use crate::plan::Plan;
-use crate::protocol::{Kind, Start};
+use crate::operator;
+use crate::protocol::Kind;
 
 /// The longest time until the supervisor restarts a node.
 const SUPERVISOR_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a plan, and records all results in the cluster's history. No process runs afterwards.
-pub fn run_history(cluster: &Cluster, plan: &Plan) {
+/// Starts a cluster, calls `inject` while it serves its clients, and checks the replicas. Records
+/// all results in the cluster's history. No process runs afterwards.
+pub fn run_history(cluster: &Cluster, inject: impl FnOnce() -> Result<()>) {
     let supervised = || {
-        cluster.record(run_plan(cluster, plan));
+        cluster.record(run_cluster(cluster, inject));
         for member in cluster.members() {
             cluster.record(member.retire());
         }
     };
     repeat_during(SUPERVISOR_INTERVAL, || cluster.supervise(), supervised);
+
+    cluster.history.lock().counts.interruptions = cluster.network.traffic().interruptions;
 }
 
-fn run_plan(cluster: &Cluster, plan: &Plan) -> Result<()> {
-    for _ in 0..plan.setup.voters {
-        cluster.add_member(Start::Bootstrap)?;
+fn run_cluster(cluster: &Cluster, inject: impl FnOnce() -> Result<()>) -> Result<()> {
+    let setup = cluster.plan.setup;
+    cluster.add_initial_members()?;
+    if setup.kind == Kind::Grpc {
+        operator::create_cluster(cluster)?;
     }
 
-    let mut clients = Clients::new(plan.seed, plan.setup.kind);
+    let mut clients = Clients::new(cluster.plan.seed, setup.kind);
     let under_load = || {
         cluster.wait_for_service()?;
-        plan.rounds
-            .iter()
-            .try_for_each(|round| run_round(cluster, *round))
+        inject()
     };
-    repeat_during(CALL_INTERVAL, || clients.step(cluster), under_load)?;
+    let interval = call_interval(setup.kind);
+    repeat_during(interval, || clients.step(cluster), under_load)?;
 
-    if plan.setup.control.is_some() {
+    if setup.control.is_some() {
         return Ok(());
     }
 
     cluster.wait_for_all_responses()?;
     clients::read_all_keys(cluster)?;
 
-    if plan.setup.kind == Kind::DurableNode && plan.setup.has_data_in_store {
+    if setup.kind != Kind::RawNodes && setup.has_data_in_store {
         cluster.wait_for("a comparison of digests", || {
             (cluster.history.lock().counts.compared_intervals > 0).then_some(())
         })?;

@@ -23,6 +23,11 @@ impl Summary {
             .extend(history.strikes.iter().map(|strike| strike.fault));
     }
 
+    pub fn power_cuts(&self) -> usize {
+        let cuts = self.strikes.iter().filter(|fault| fault.is_power_cut());
+        cuts.count()
+    }
+
     pub fn print(&self, kind: Kind) {
         self.print_faults(kind);
 
@@ -43,6 +48,12 @@ impl Summary {
                 self.print_total("asynchronous fetches", |counts| counts.fetches);
                 self.print_total("compactions", |counts| counts.compactions);
             }
+            Kind::Grpc => {
+                self.print_total("connections interrupted", |counts| counts.interruptions);
+                self.print_total("volumes wiped", |counts| counts.wiped_volumes);
+                self.print_total("stops on full disks", |counts| counts.stops_on_full_disks);
+                self.print_total("intervals compared", |counts| counts.compared_intervals);
+            }
         }
 
         self.print_total("stores verified", |counts| counts.verified_stores);
@@ -59,8 +70,7 @@ impl Summary {
             }
         }
 
-        let cuts = self.strikes.iter().filter(|fault| fault.is_power_cut());
-        print_row("power cuts in total", cuts.count());
+        print_row("power cuts in total", self.power_cuts());
     }
 
     fn print_total(&self, name: &str, count: fn(&Counts) -> u64) {

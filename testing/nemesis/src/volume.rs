@@ -10,16 +10,27 @@ use fastrand::Rng;
 use nix::fcntl::posix_fallocate;
 use nix::sys::statvfs::statvfs;
 use raft_rocks::tools::View;
+use raft_rocks_testkit::Corruption;
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 
 use crate::protocol::GROUPS;
 
 /// Enough for a store with the default options. The images are sparse.
 const IMAGE_BYTES: u64 = 1 << 30;
-/// The most images that exist at once: five voters and a new member.
-const IMAGES_MAX: u64 = 6;
+/// The most images that exist at once: five voters and a foreign cluster.
+const IMAGES_MAX: u64 = 8;
 /// The last bytes of a disk, which are filled by writes. An allocation of the rest takes no memory.
 const WRITTEN_FILL_BYTES: u64 = 8 << 20;
+/// The kinds of files with data, each as its directory in the store and a part of its name.
+const DATA_FILES: [(&str, &str); 5] = [
+    ("db", ".sst"),
+    ("db", ".log"),
+    ("db", "MANIFEST"),
+    ("db", "CURRENT"),
+    ("snapshots", ".snap"),
+];
+/// The attempts to find a file, and a kind of corruption that changes it.
+const CORRUPTION_ATTEMPTS_MAX: usize = 1000;
 
 /// The means to create disk images.
 ///
@@ -127,6 +138,33 @@ impl Volume {
         Ok(())
     }
 
+    /// Deletes the store of a node that is down. No power cut brings it back.
+    pub fn wipe(&self) -> Result<()> {
+        let store = self.store();
+        std::fs::remove_dir_all(&store)?;
+
+        let parent = store.parent().context("no parent directory")?;
+        Ok(File::open(parent)?.sync_all()?)
+    }
+
+    /// Corrupts a file of a node that is down, and describes the change. All kinds of files are
+    /// equally likely.
+    pub fn corrupt(&self, rng: &mut Rng) -> Result<String> {
+        for _ in 0..CORRUPTION_ATTEMPTS_MAX {
+            let (dir, part) = rng.choice(DATA_FILES).context("no kind of file")?;
+            let mut files = files_named(&self.store().join(dir), part);
+            rng.shuffle(&mut files);
+
+            let corruption = rng.choice(Corruption::ALL).context("no corruption")?;
+            if let Some(file) = files.pop()
+                && let Some(place) = corruption.strike(&file, &files, rng)?
+            {
+                return Ok(format!("{}: {corruption:?}, {place}", file.display()));
+            }
+        }
+        bail!("the store has no file to corrupt")
+    }
+
     /// Reads all WALs, SST files, entries and snapshots of a store whose node is down.
     pub fn verify(&self) -> Result<()> {
         let store = self.store();
@@ -158,6 +196,18 @@ impl Volume {
         }
         Ok(())
     }
+}
+
+/// Returns the files in `dir` whose names contain `part`, in order.
+fn files_named(dir: &Path, part: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in dir.read_dir().into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().contains(part) {
+            files.push(entry.path());
+        }
+    }
+    files.sort();
+    files
 }
 
 #[cfg(test)]

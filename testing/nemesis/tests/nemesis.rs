@@ -2,6 +2,8 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
+mod support;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,54 +11,15 @@ use std::process::Command;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use raft_rocks_demo::Process;
-use raft_rocks_testkit::disk::{Disk, FileSystem, NAMESPACE_VARIABLE};
-use raft_rocks_testkit::environment::{seed, skip};
+use raft_rocks_testkit::environment::seed;
 use raft_rocks_testkit::until_blocking;
+
+use self::support::{command, has_images, lasting_dir, output_of, total};
 
 raft_rocks_testkit::private_mounts!();
 
 fn nemesis(out: &Path, flags: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-node-nemesis"));
-    command
-        .env_remove(NAMESPACE_VARIABLE)
-        .args(["--seed", &seed().to_string(), "--out"])
-        .arg(out)
-        .args(flags.split(' '));
-    command
-}
-
-/// Runs a command that has to succeed, and returns its output.
-fn output_of(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    println!("{text}");
-
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    text
-}
-
-/// Returns a directory in which the files of a failure outlive the test.
-fn lasting_dir() -> PathBuf {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))
-        .unwrap()
-        .keep()
-}
-
-/// Returns a number from the summary.
-fn total(output: &str, name: &str) -> u64 {
-    let rest = output.lines().find_map(|line| line.strip_prefix(name));
-    rest.unwrap().trim().parse().unwrap()
-}
-
-/// Returns whether power cuts are possible, and otherwise reports a skip.
-fn has_images() -> bool {
-    let disk = Disk::new(FileSystem::Ext4, 8 << 20);
-    disk.inspect_err(|error| skip("power cuts need disk images", error))
-        .is_ok()
+    command(env!("CARGO_BIN_EXE_raft-rocks-node-nemesis"), out, flags)
 }
 
 fn paths_in(dir: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
@@ -155,6 +118,16 @@ fn kinds_of_members_take_turns_by_default() {
     let output = output_of(&mut nemesis(out.path(), "--histories 2 --faults pause"));
     assert!(output.contains("members: durable-node"));
     assert!(output.contains("members: raw-nodes"));
+}
+
+#[test]
+fn histories_continue_until_the_wanted_power_cuts() {
+    let out = tempfile::tempdir().unwrap();
+    if has_images() {
+        let flags = "--members raw-nodes --histories 1 --faults cut-one --power-cuts 3";
+        let output = output_of(&mut nemesis(out.path(), flags));
+        assert!(total(&output, "power cuts in total") >= 3);
+    }
 }
 
 #[test]

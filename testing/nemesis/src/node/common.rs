@@ -5,13 +5,16 @@ use std::process::ExitCode;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use raft_rocks::node::{self, MachineResult, NodeConfig};
 use raft_rocks::{ErrorKind, FsyncPolicy, StoreOptions, rocksdb};
 
 use super::machines::FAMILY;
-use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Setup};
+use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Settings, Setup};
 
 /// Gives elections after 0.5 to 1 s.
 pub const TICK: Duration = Duration::from_millis(25);
+/// The limit of a message with entries, or with a chunk of a snapshot.
+const MESSAGE_BYTES: u64 = 16 << 10;
 const INPUTS_PER_READY_MAX: usize = 256;
 
 /// Waits for an input until `deadline`, and returns it with those that are queued behind it.
@@ -35,7 +38,7 @@ pub fn report(error: &(dyn std::error::Error + 'static)) -> ExitCode {
 
 /// Returns whether a full disk can explain an error. After a failed write of its WAL, the store
 /// reports only RocksDB's I/O error if the space has returned at that moment.
-fn may_be_full_disk(error: &raft_rocks::Error) -> bool {
+pub fn may_be_full_disk(error: &raft_rocks::Error) -> bool {
     let cause = error.rocksdb_error().map(rocksdb::Error::kind);
     error.is_storage_full()
         || (error.kind() == ErrorKind::Failed && cause == Some(rocksdb::ErrorKind::IOError))
@@ -47,6 +50,32 @@ pub fn emit(event: &Event) {
         // The write fails only if the nemesis has ended, which also kills this process.
         drop(std::io::stdout().write_all((line + "\n").as_bytes()));
     }
+}
+
+pub fn configure(config: &mut NodeConfig, setup: Setup) {
+    config.raft.max_size_per_msg = MESSAGE_BYTES;
+    config.kept_bytes = setup.kept_bytes;
+}
+
+/// Returns whether the control makes this node serve reads from its own state.
+pub fn reads_locally(settings: &Settings) -> bool {
+    let is_cut_off = settings.unreachable.len() as u64 > settings.setup.voters / 2;
+    settings.setup.control == Some(Control::LocalReads) && is_cut_off
+}
+
+/// Reports the comparisons of digests beyond `reported_intervals`. The machines are deterministic,
+/// so any difference is a failure.
+pub fn report_digests(status: &node::Status, reported_intervals: &mut u64) -> MachineResult<()> {
+    if !status.differences.is_empty() {
+        return Err(format!("the digests differ: {:?}", status.differences).into());
+    }
+
+    let intervals = status.compared_intervals - *reported_intervals;
+    if intervals > 0 {
+        *reported_intervals = status.compared_intervals;
+        emit(&Event::Compared { intervals });
+    }
+    Ok(())
 }
 
 pub fn store_options(setup: Setup) -> StoreOptions {

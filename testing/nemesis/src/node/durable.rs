@@ -9,15 +9,15 @@ use raft_rocks::node::{DurableNode, Envelope, MachineResult, NodeConfig, Outcome
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 
-use super::common::{TICK, emit, receive_until, report, store_options};
+use super::common::{
+    TICK, configure, emit, reads_locally, receive_until, report, report_digests, store_options,
+};
 use super::guide::{self, Input};
-use super::machines::{Registers, encode_command};
+use super::machines::{Registers, decode_row, encode_command};
 use super::slow_syncs;
 use crate::protocol::{
     Control, Event, KEYS, Register, Replica, Request, Response, Settings, Start,
 };
-
-const CHUNK_BYTES: u64 = 16 << 10;
 
 /// The state of a request after its start.
 enum Progress {
@@ -43,8 +43,7 @@ impl<M: Registers> Server<M> {
     pub fn start(settings: Settings) -> MachineResult<Self> {
         let setup = settings.setup;
         let mut config = NodeConfig::new("nemesis", settings.id);
-        config.raft.max_size_per_msg = CHUNK_BYTES;
-        config.kept_bytes = setup.kept_bytes;
+        configure(&mut config, setup);
         let envelope_bytes_max = config.envelope_bytes_max;
 
         // A restart creates nothing, so that the loss of a store fails the history.
@@ -107,22 +106,7 @@ impl<M: Registers> Server<M> {
             self.next_tick = Instant::now() + TICK;
             self.node.tick();
         }
-        self.report_digests()
-    }
-
-    /// Reports new comparisons. The machines are deterministic, so any difference is a failure.
-    fn report_digests(&mut self) -> MachineResult<()> {
-        let status = self.node.status();
-        if !status.differences.is_empty() {
-            return Err(format!("the digests differ: {:?}", status.differences).into());
-        }
-
-        let intervals = status.compared_intervals - self.reported_intervals;
-        if intervals > 0 {
-            self.reported_intervals = status.compared_intervals;
-            emit(&Event::Compared { intervals });
-        }
-        Ok(())
+        report_digests(&self.node.status(), &mut self.reported_intervals)
     }
 
     fn handle_line(&mut self, line: &str) -> MachineResult<()> {
@@ -139,7 +123,7 @@ impl<M: Registers> Server<M> {
     fn begin(&mut self, request: &Request) -> MachineResult<Progress> {
         let result = match *request {
             Request::Swap { key, value } => self.node.propose(encode_command(key, value)),
-            Request::Get { key } if self.reads_locally() => {
+            Request::Get { key } if reads_locally(&self.settings) => {
                 return Ok(Progress::Ended(Response::Register(self.get(key)?)));
             }
             Request::Get { .. } | Request::GetReplica => Ok(self.node.read()),
@@ -151,7 +135,9 @@ impl<M: Registers> Server<M> {
             Request::CheckLead if self.node.leading_term().is_some() => {
                 return Ok(Progress::Ended(Response::Done));
             }
-            Request::CheckLead => return Ok(Progress::Ended(Response::Refused)),
+            Request::CheckLead | Request::Admin(_) => {
+                return Ok(Progress::Ended(Response::Refused));
+            }
             Request::SetSyncDelay(delay) => {
                 slow_syncs::delay_by(delay);
                 return Ok(Progress::Ended(Response::Done));
@@ -173,12 +159,6 @@ impl<M: Registers> Server<M> {
                 _ => Err(error.into()),
             },
         }
-    }
-
-    fn reads_locally(&self) -> bool {
-        let setup = self.settings.setup;
-        let is_cut_off = self.settings.unreachable.len() as u64 > setup.voters / 2;
-        setup.control == Some(Control::LocalReads) && is_cut_off
     }
 
     fn handle_readies(&mut self) -> MachineResult<()> {
@@ -204,7 +184,7 @@ impl<M: Registers> Server<M> {
                 .remove(&id)
                 .ok_or("a request has ended twice")?;
             let response = match (outcome, request) {
-                (Outcome::Applied(old), _) => Response::Register(old),
+                (Outcome::Applied(old), _) => Response::Register(decode_row(Some(&old))?),
                 (Outcome::Readable, Request::Get { key }) => Response::Register(self.get(key)?),
                 (Outcome::Readable, _) => Response::Replica(self.replica()?),
                 (Outcome::MembersChanged | Outcome::HandedOver, _) => Response::Done,
@@ -217,7 +197,8 @@ impl<M: Registers> Server<M> {
     }
 
     fn get(&self, key: u64) -> MachineResult<Register> {
-        self.node.machine().get(self.node.storage().store(), key)
+        let rows = self.node.storage().store().database();
+        self.node.machine().get(&rows, key)
     }
 
     fn replica(&self) -> MachineResult<Replica> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use raft_rocks::RaftStore;
+use raft_rocks::DatabaseReader;
 use raft_rocks::node::{Context, FrozenState, MachineResult, RowMachine, StateMachine};
 
 use crate::protocol::{KEYS, Register};
@@ -18,9 +18,9 @@ const COMMAND_LEN: usize = 8 << 10;
 /// Gives a snapshot 128 KiB, which take several chunks and a file of their own.
 const ROW_LEN: usize = 2 << 10;
 
-/// A machine whose commands swap a register, and return the old one.
-pub trait Registers: StateMachine<Output = Register> + Default {
-    fn get(&self, store: &RaftStore, key: u64) -> MachineResult<Register>;
+/// A machine whose commands swap a register, and return its old row.
+pub trait Registers: StateMachine<Output = Vec<u8>> + Default + Send + 'static {
+    fn get(&self, rows: &DatabaseReader, key: u64) -> MachineResult<Register>;
 
     /// Returns the number of calls of `reload`, which follows the start and each restore.
     fn reloads(&self) -> u64;
@@ -91,15 +91,15 @@ impl InMemory {
 }
 
 impl StateMachine for InMemory {
-    type Output = Register;
+    type Output = Vec<u8>;
 
-    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Register> {
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         let [key, value] = decode_command(command)?;
         let old = self.register(key);
 
         let version = old.version + 1;
         self.registers.insert(key, Register { value, version });
-        Ok(old)
+        Ok(encode_row(old))
     }
 
     fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
@@ -127,7 +127,7 @@ impl StateMachine for InMemory {
 }
 
 impl Registers for InMemory {
-    fn get(&self, _: &RaftStore, key: u64) -> MachineResult<Register> {
+    fn get(&self, _: &DatabaseReader, key: u64) -> MachineResult<Register> {
         Ok(self.register(key))
     }
 
@@ -142,20 +142,20 @@ pub struct InStore {
 }
 
 impl RowMachine for InStore {
-    type Output = Register;
+    type Output = Vec<u8>;
 
     fn families(&self) -> Vec<&str> {
         vec![FAMILY]
     }
 
-    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Register> {
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Vec<u8>> {
         let [key, value] = decode_command(command)?;
         let key = key.to_be_bytes();
         let old = decode_row(context.get(FAMILY, key)?.as_deref())?;
 
         let version = old.version + 1;
         context.put(FAMILY, key, encode_row(Register { value, version }));
-        Ok(old)
+        Ok(encode_row(old))
     }
 
     fn reload(&mut self, _: &Context) -> MachineResult<()> {
@@ -165,8 +165,8 @@ impl RowMachine for InStore {
 }
 
 impl Registers for InStore {
-    fn get(&self, store: &RaftStore, key: u64) -> MachineResult<Register> {
-        decode_row(store.database().get(FAMILY, key.to_be_bytes())?.as_deref())
+    fn get(&self, rows: &DatabaseReader, key: u64) -> MachineResult<Register> {
+        decode_row(rows.get(FAMILY, key.to_be_bytes())?.as_deref())
     }
 
     fn reloads(&self) -> u64 {
