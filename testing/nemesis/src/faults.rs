@@ -157,6 +157,16 @@ impl Nemesis<'_> {
         Ok(())
     }
 
+    /// Lets a fault of a minority last. With the runtime, half of these faults go on until the
+    /// majority has served, however busy the machine is. The state of the victims is then stale.
+    fn hold_against_minority(&mut self) -> Result<()> {
+        let setup = self.cluster.plan.setup;
+        if setup.kind == Kind::Grpc && (setup.control.is_some() || self.rng.bool()) {
+            self.cluster.wait_for_progress()?;
+        }
+        self.hold()
+    }
+
     fn kill(&mut self, victims: &[Arc<Member>]) -> Result<()> {
         victims.iter().try_for_each(|victim| victim.kill())?;
         self.release(victims);
@@ -196,7 +206,7 @@ impl Nemesis<'_> {
         victims
             .iter()
             .try_for_each(|victim| victim.signal(Signal::SIGSTOP))?;
-        self.hold()?;
+        self.hold_against_minority()?;
         victims
             .iter()
             .try_for_each(|victim| victim.signal(Signal::SIGCONT))
@@ -210,7 +220,7 @@ impl Nemesis<'_> {
             }
         }
 
-        self.hold()?;
+        self.hold_against_minority()?;
         for member in self.cluster.members() {
             self.cluster.set_unreachable(&member, &[]);
         }
