@@ -49,7 +49,10 @@ pub struct Arguments {
     #[arg(long, value_parser = value_parser!(u64).range(..=100))]
     sync_millis: Option<u64>,
     /// Plants a mistake, and succeeds only if the checker rejects a history.
-    #[arg(long, conflicts_with_all = ["faults", "histories", "minutes", "power_cuts", "sync_millis"])]
+    #[arg(
+        long,
+        conflicts_with_all = ["faults", "histories", "minutes", "power_cuts", "sync_millis"]
+    )]
     control: Option<Control>,
     /// The directory for the plots, and for the files of a failed history.
     #[arg(long, default_value = "target/nemesis")]

@@ -136,7 +136,7 @@ fn read_requests<M: Registers>(
             },
         };
         tokio.spawn(async move {
-            let response = server.respond(request).await;
+            let response = server.respond(request).await.or_else(to_client);
             fail_on(response.map(|response| emit(&Event::Response { number, response })));
         });
     }
@@ -153,37 +153,23 @@ impl<M: Registers> Server<M> {
     async fn respond(&self, request: Request) -> MachineResult<Response> {
         let node = &self.node;
         let response = match request {
-            Request::Swap { key, value } => match node.propose(encode_command(key, value)).await {
-                Ok(old) => Response::Register(decode_row(Some(&old))?),
-                Err(error) => to_client(error)?,
-            },
+            Request::Swap { key, value } => {
+                let old = node.propose(encode_command(key, value)).await?;
+                Response::Register(decode_row(Some(&old))?)
+            }
             Request::Get { key } => {
                 let get = node.query(self.consistency, move |machine, rows| {
                     machine.get(rows, key)
                 });
-                match get.await {
-                    Ok(register) => unless_corrupt(register.map(Response::Register))?,
-                    Err(error) => to_client(error)?,
-                }
+                Response::Register(get.await??)
             }
-            Request::GetReplica => {
-                let get = node.query(self.consistency, |machine, rows| {
-                    MachineResult::from_iter((0..KEYS).map(|key| machine.get(rows, key)))
-                });
-                match get.await {
-                    Ok(registers) => Response::Replica(self.replica(registers?)),
-                    Err(error) => to_client(error)?,
-                }
-            }
+            Request::GetReplica => Response::Replica(self.replica().await?),
             Request::CheckLead if node.status().leading_term.is_some() => Response::Done,
             Request::CheckLead | Request::AddLearner { .. } | Request::Replace { .. } => {
                 Response::Refused
             }
             Request::SetSyncDelay(_) | Request::SetUnreachable(_) => Response::Done,
-            Request::HandOver => match node.hand_over().await {
-                Ok(()) => Response::Done,
-                Err(error) => to_client(error)?,
-            },
+            Request::HandOver => node.hand_over().await.map(|()| Response::Done)?,
             Request::Admin(call) => {
                 let result = self.administer(call).await;
                 result.unwrap_or_else(|error| to_operator(call, &error))
@@ -192,18 +178,23 @@ impl<M: Registers> Server<M> {
         Ok(response)
     }
 
-    fn replica(&self, registers: Vec<Register>) -> Replica {
+    async fn replica(&self) -> MachineResult<Replica> {
+        let get_all = self.node.query(self.consistency, |machine, rows| {
+            MachineResult::from_iter((0..KEYS).map(|key| machine.get(rows, key)))
+        });
+        let registers: Vec<Register> = get_all.await??;
+
         let status = self.node.status();
         let applied_index = status.raft.as_ref().map_or(0, |raft| raft.applied_index);
         let swaps = registers.iter().map(|register| register.version).sum();
         let learners = status.members.iter().filter(|member| !member.is_voter);
 
-        Replica {
+        Ok(Replica {
             applied_indexes: vec![applied_index, swaps],
             voters: status.voters(),
             learners: learners.map(|member| member.number).collect(),
             registers,
-        }
+        })
     }
 
     async fn administer(&self, call: Admin) -> Result<Response, Error> {
@@ -247,13 +238,21 @@ impl<M: Registers> Server<M> {
 }
 
 /// Returns the response for an error that the handle documents for any request, and else the error.
-fn to_client(error: Error) -> Result<Response, Error> {
-    match error.kind() {
-        ErrorKind::OutcomeUnknown => Ok(Response::Unknown),
-        ErrorKind::Unavailable
-        | ErrorKind::StorageFull
-        | ErrorKind::Stopped
-        | ErrorKind::Removed => Ok(Response::Refused),
+fn to_client(error: Box<dyn std::error::Error + Send + Sync>) -> MachineResult<Response> {
+    // A read has met a corrupt row. Unless a fault has caused that, the verification fails later.
+    let store_kind = error.downcast_ref().map(raft_rocks::Error::kind);
+    if store_kind == Some(raft_rocks::ErrorKind::Corruption) {
+        return Ok(Response::Refused);
+    }
+
+    match error.downcast_ref().map(Error::kind) {
+        Some(ErrorKind::OutcomeUnknown) => Ok(Response::Unknown),
+        Some(
+            ErrorKind::Unavailable
+            | ErrorKind::StorageFull
+            | ErrorKind::Stopped
+            | ErrorKind::Removed,
+        ) => Ok(Response::Refused),
         _ => Err(error),
     }
 }
@@ -265,16 +264,5 @@ fn to_operator(call: Admin, error: &Error) -> Response {
         ErrorKind::OutcomeUnknown => Response::Unknown,
         ErrorKind::AlreadyExists => Response::AlreadyExists,
         _ => Response::Refused,
-    }
-}
-
-/// Refuses a read of a corrupt row. Unless a fault has caused that, the verification of the store
-/// fails later.
-fn unless_corrupt(read: MachineResult<Response>) -> MachineResult<Response> {
-    let is_corruption =
-        |error: &raft_rocks::Error| error.kind() == raft_rocks::ErrorKind::Corruption;
-    match read {
-        Err(error) if error.downcast_ref().is_some_and(is_corruption) => Ok(Response::Refused),
-        read => read,
     }
 }
