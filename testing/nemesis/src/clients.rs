@@ -19,11 +19,10 @@ const CALLS_PER_KEY: u64 = 4;
 /// The backlog from which a member gets ever fewer calls. Each concurrent call on a key can double
 /// the work of the checker.
 const FULL_RATE_BACKLOG: usize = 4;
-/// The backlog from which a runtime gets only occasional reads. Its calls cost so much in a debug
-/// build that a busy machine would otherwise fall behind, and never catch up.
+/// The backlog from which a runtime gets only occasional calls. They cost so much in a debug build
+/// that a busy machine would otherwise fall behind, and never catch up.
 const RUNTIME_BACKLOG: usize = 2;
-/// The mean number of steps between two such reads.
-const STEPS_PER_OCCASIONAL_READ: usize = 16;
+const STEPS_PER_OCCASIONAL_CALL: usize = 20;
 
 /// Returns the time between two calls on each member.
 pub fn call_interval(kind: Kind) -> Duration {
@@ -70,37 +69,38 @@ impl Clients {
         }
 
         for member in cluster.members() {
-            let Some(backlog) = member.backlog() else {
-                continue;
-            };
-
-            if self.kind == Kind::Grpc && backlog >= RUNTIME_BACKLOG {
-                if self.rng.usize(..STEPS_PER_OCCASIONAL_READ) == 0 {
-                    call(cluster, &member, self.key, None);
-                }
-            } else if self.rng.usize(..=backlog) < FULL_RATE_BACKLOG {
+            if let Some(backlog) = member.backlog()
+                && self.admits(backlog)
+            {
                 for offset in 0..self.keys_per_step {
-                    self.last_value += 1;
-                    let new_value = self.rng.bool().then_some(self.last_value);
-                    call(cluster, &member, (self.key + offset) % KEYS, new_value);
+                    self.call(cluster, &member, (self.key + offset) % KEYS);
                 }
             }
         }
     }
-}
 
-/// Begins a swap to `new_value`, or without one a read.
-fn call(cluster: &Cluster, member: &Member, key: u64, new_value: Option<u64>) {
-    let request = match new_value {
-        Some(value) => Request::Swap { key, value },
-        None => Request::Get { key },
-    };
+    /// Decides whether a member with this backlog gets calls in this step.
+    fn admits(&mut self, backlog: usize) -> bool {
+        if self.kind == Kind::Grpc {
+            return backlog < RUNTIME_BACKLOG || self.rng.usize(..STEPS_PER_OCCASIONAL_CALL) == 0;
+        }
+        self.rng.usize(..=backlog) < FULL_RATE_BACKLOG
+    }
 
-    let history = Arc::clone(&cluster.history);
-    let position = history.lock().begin_call(member.id, key, new_value);
-    member.send(&request, move |response| {
-        history.lock().end_call(position, response)
-    });
+    fn call(&mut self, cluster: &Cluster, member: &Member, key: u64) {
+        self.last_value += 1;
+        let new_value = self.rng.bool().then_some(self.last_value);
+        let request = match new_value {
+            Some(value) => Request::Swap { key, value },
+            None => Request::Get { key },
+        };
+
+        let history = Arc::clone(&cluster.history);
+        let position = history.lock().begin_call(member.id, key, new_value);
+        member.send(&request, move |response| {
+            history.lock().end_call(position, response)
+        });
+    }
 }
 
 /// Reads each key, so that the checker also notices the loss of a last swap.

@@ -18,7 +18,7 @@ use crate::protocol::GROUPS;
 /// Enough for a store with the default options. The images are sparse.
 const IMAGE_BYTES: u64 = 1 << 30;
 /// The most images that exist at once: five voters and a foreign cluster.
-const IMAGES_MAX: u64 = 8;
+const IMAGES_MAX: u64 = 7;
 /// The last bytes of a disk, which are filled by writes. An allocation of the rest takes no memory.
 const WRITTEN_FILL_BYTES: u64 = 8 << 20;
 /// The kinds of files with data, each as its directory in the store and a part of its name.

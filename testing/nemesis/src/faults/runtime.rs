@@ -18,7 +18,8 @@ use crate::run::run_history;
 const HANG: Duration = Duration::from_secs(3600);
 /// The corruptions of a store within which its node has to notice one.
 const CORRUPTIONS_MAX: usize = 50;
-const FOREIGN_VOTERS: u64 = 3;
+/// The fewest that send messages, because the machine also runs the cluster under test.
+const FOREIGN_VOTERS: u64 = 2;
 /// The lead of the foreign cluster's term, with which no elections catch up during the fault.
 const FOREIGN_TERM_LEAD: u64 = 20;
 /// The connections of the foreign cluster that have to reach this one.
