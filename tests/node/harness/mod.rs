@@ -303,10 +303,10 @@ impl Cluster {
         let mut has_arrived = false;
         for (id, member) in &mut self.members {
             let arrived = self.shared.network.borrow_mut().receive(*id);
-            if let Some(node) = &mut member.running {
-                has_arrived |= !arrived.is_empty();
-                arrived.into_iter().for_each(|envelope| node.step(envelope));
-            }
+            has_arrived |= member.running.is_some() && !arrived.is_empty();
+            arrived
+                .into_iter()
+                .for_each(|envelope| member.step(envelope));
         }
         has_arrived
     }
@@ -451,6 +451,17 @@ impl Cluster {
     pub fn propose(&mut self, id: u64) -> RequestId {
         let request = self.node(id).propose("x").unwrap();
         self.settle();
+        request
+    }
+
+    /// Lets node 1 request a configuration change, and exchanges messages until it has appended the
+    /// entry. No other node has that entry yet.
+    pub fn begin_change(&mut self, changes: &[(ConfChangeType, u64)]) -> RequestId {
+        let last_index = self.node(1).status().last_index;
+        let request = self.node(1).change_members(changes).unwrap();
+        while self.node(1).status().last_index == last_index {
+            assert!(self.exchange(), "the leader keeps holding the change");
+        }
         request
     }
 
