@@ -114,6 +114,7 @@ impl<'a> Cluster<'a> {
             address: self.network.open(id, listen)?,
             listen,
             seeds: self.announced_addresses()?,
+            has_default_tick: false,
             certificates: self.certificates.clone(),
         }))
     }

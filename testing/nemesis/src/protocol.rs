@@ -51,6 +51,8 @@ pub struct Endpoint {
     pub address: SocketAddr,
     pub listen: SocketAddr,
     pub seeds: Vec<SocketAddr>,
+    /// Whether the node has the runtime's default tick, instead of the short one of the nemesis.
+    pub has_default_tick: bool,
     /// The directory with the certificates of all nodes.
     pub certificates: PathBuf,
 }

@@ -164,10 +164,21 @@ impl Nemesis<'_> {
     }
 
     /// Only the calls of the other members tell this node of their cluster, so the second fault
-    /// waits until the node has refused `init`.
+    /// waits until the node has refused `init`. Until then the node also has the default tick: with
+    /// the short one it would listen for a second, in which a busy machine may complete no call.
     pub(super) fn init_with_own_seed(&mut self, victim: &Member) -> Result<()> {
-        victim.wipe(vec![victim.endpoint()?.address])?;
+        let mut endpoint = victim.endpoint()?;
+        endpoint.seeds = vec![endpoint.address];
+        victim.set_endpoint(Endpoint {
+            has_default_tick: true,
+            ..endpoint.clone()
+        });
+        victim.wipe(endpoint.seeds.clone())?;
         operator::repeat_init(self.cluster, victim)?;
+
+        victim.kill()?;
+        victim.set_endpoint(endpoint);
+        victim.release();
 
         self.operate(INTERRUPTION_MILLIS, |cluster| {
             operator::invite(cluster, victim)

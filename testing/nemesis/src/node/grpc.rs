@@ -63,11 +63,14 @@ fn options(settings: &Settings) -> MachineResult<Options> {
         .listen_on(endpoint.listen.to_string())
         .seeds(endpoint.seeds.iter().map(SocketAddr::to_string))
         .tls(certificates::read(&endpoint.certificates, settings.id)?)
-        .tick(TICK)
         .timeout(REQUEST_TIMEOUT)
         .store(store_options(settings.setup))
         .node_config(|config| configure(config, settings.setup));
-    Ok(options)
+
+    if endpoint.has_default_tick {
+        return Ok(options);
+    }
+    Ok(options.tick(TICK))
 }
 
 /// Starts the node, and returns the cause of its stop.
