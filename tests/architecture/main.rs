@@ -272,10 +272,16 @@ fn runtime_imports_downwards_and_uses_only_the_public_node() {
 fn nemesis_names_no_hidden_items_of_the_runtime() {
     let root = workspace().join("testing/nemesis/src/lib.rs");
     for module in Modules::read(&root, &text_of).iter() {
-        for name in module.source.paths().chain(&module.source.methods) {
-            let path = name.path.join("::");
-            let is_hidden = path.starts_with("raft_rocks_grpc::internal") || path == "listener";
-            assert!(!is_hidden, "{}:{}", module.file.display(), name.line);
+        let file = module.file.display();
+        for name in module.source.paths() {
+            let is_hidden = name
+                .path
+                .join("::")
+                .starts_with("raft_rocks_grpc::internal");
+            assert!(!is_hidden, "{file}:{}", name.line);
+        }
+        for method in &module.source.methods {
+            assert_ne!(method.path, ["listener"], "{file}:{}", method.line);
         }
     }
 }
