@@ -266,6 +266,26 @@ fn runtime_imports_downwards_and_uses_only_the_public_node() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
+/// The nemesis has to prove what an application can build. Other packages of the same build enable
+/// the runtime's feature `internal`, so the compiler would not object to a hidden item.
+#[test]
+fn nemesis_names_no_hidden_items_of_the_runtime() {
+    let root = workspace().join("testing/nemesis/src/lib.rs");
+    for module in Modules::read(&root, &text_of).iter() {
+        let file = module.file.display();
+        for name in module.source.paths() {
+            let is_hidden = name
+                .path
+                .join("::")
+                .starts_with("raft_rocks_grpc::internal");
+            assert!(!is_hidden, "{file}:{}", name.line);
+        }
+        for method in &module.source.methods {
+            assert_ne!(method.path, ["listener"], "{file}:{}", method.line);
+        }
+    }
+}
+
 #[test]
 fn engine_modules_import_downwards() {
     let found = breaches(&workspace().join("src/lib.rs"), &text_of);

@@ -14,15 +14,27 @@ use crate::cluster::Cluster;
 use crate::member::Member;
 use crate::protocol::{KEYS, Kind, Request, Response};
 
-/// The time between two calls on each member.
-pub const CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The calls on each member after which the clients choose another key.
 const CALLS_PER_KEY: u64 = 4;
 /// The backlog from which a member gets ever fewer calls. Each concurrent call on a key can double
 /// the work of the checker.
 const FULL_RATE_BACKLOG: usize = 4;
+/// The backlog from which a runtime gets only occasional calls. They cost so much in a debug build
+/// that a busy machine would otherwise fall behind, and never catch up.
+const RUNTIME_BACKLOG: usize = 2;
+const STEPS_PER_OCCASIONAL_CALL: usize = 20;
+
+/// Returns the time between two calls on each member.
+pub fn call_interval(kind: Kind) -> Duration {
+    match kind {
+        Kind::DurableNode | Kind::RawNodes => Duration::from_millis(5),
+        // All members accept swaps, so the cluster gets about as many as with the other kinds.
+        Kind::Grpc => Duration::from_millis(15),
+    }
+}
 
 pub struct Clients {
+    kind: Kind,
     rng: Rng,
     steps: u64,
     /// The first key of the current calls, which is the same on all members so that they contend.
@@ -35,11 +47,12 @@ pub struct Clients {
 impl Clients {
     pub fn new(seed: u64, kind: Kind) -> Self {
         Clients {
+            kind,
             rng: Rng::with_seed(seed),
             steps: 0,
             key: 0,
             keys_per_step: match kind {
-                Kind::DurableNode => 1,
+                Kind::DurableNode | Kind::Grpc => 1,
                 // These keys belong to different groups, whose entries then share batches.
                 Kind::RawNodes => 3,
             },
@@ -47,8 +60,8 @@ impl Clients {
         }
     }
 
-    /// Begins swaps or reads on each member. Only those that take themselves for the leader
-    /// accept a swap.
+    /// Begins swaps or reads on each member. The runtime forwards a swap, which the other kinds
+    /// accept only if they take themselves for the leader.
     pub fn step(&mut self, cluster: &Cluster) {
         self.steps += 1;
         if self.steps.is_multiple_of(CALLS_PER_KEY) {
@@ -57,13 +70,21 @@ impl Clients {
 
         for member in cluster.members() {
             if let Some(backlog) = member.backlog()
-                && self.rng.usize(..=backlog) < FULL_RATE_BACKLOG
+                && self.admits(backlog)
             {
                 for offset in 0..self.keys_per_step {
                     self.call(cluster, &member, (self.key + offset) % KEYS);
                 }
             }
         }
+    }
+
+    /// Decides whether a member with this backlog gets calls in this step.
+    fn admits(&mut self, backlog: usize) -> bool {
+        if self.kind == Kind::Grpc {
+            return backlog < RUNTIME_BACKLOG || self.rng.usize(..STEPS_PER_OCCASIONAL_CALL) == 0;
+        }
+        self.rng.usize(..=backlog) < FULL_RATE_BACKLOG
     }
 
     fn call(&mut self, cluster: &Cluster, member: &Member, key: u64) {
