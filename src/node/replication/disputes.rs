@@ -144,7 +144,8 @@ impl Disputes {
             ticks: 0,
             silent_ticks: 0,
         };
-        self.by_leader.entry(from).insert_entry(dispute).into_mut()
+        self.by_leader.remove(&from);
+        self.by_leader.entry(from).or_insert(dispute)
     }
 }
 

@@ -206,6 +206,13 @@ mod tests {
     /// Returns a link to node 2 that has got more messages than its queue holds, and the port of
     /// that node, which does not read.
     fn flooded_link(tls: Option<Tls>) -> (Link, TcpListener) {
+        flooded_link_with_timeout(tls, 2 * DEADLINE)
+    }
+
+    fn flooded_link_with_timeout(
+        tls: Option<Tls>,
+        silence_timeout: Duration,
+    ) -> (Link, TcpListener) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(1).unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -221,7 +228,7 @@ mod tests {
             tls,
             queue_bytes: 1 << 20,
             pause: Duration::ZERO,
-            silence_timeout: 2 * DEADLINE,
+            silence_timeout,
         };
         let mut link = Link::new(&Arc::new(options), Header::default(), receiver);
 
@@ -245,6 +252,22 @@ mod tests {
         assert!(link.budget.try_reserve(MESSAGE_BYTES).is_none());
 
         until("a failure", async || link.take_failure().then_some(())).await;
+        until("an empty queue", async || {
+            link.budget.try_reserve(usize::MAX)
+        })
+        .await;
+    }
+
+    /// The receiver reads all bytes, but never opens its HTTP/2 window.
+    #[tokio::test]
+    async fn silent_receiver_loses_its_connection_and_frees_the_queue() {
+        let (link, listener) = flooded_link_with_timeout(None, Duration::from_secs(1));
+        let (mut connection, _) = listener.accept().await.unwrap();
+
+        let mut sink = tokio::io::sink();
+        let reading = tokio::io::copy(&mut connection, &mut sink);
+        let _ = timeout(DEADLINE, reading).await.unwrap();
+
         until("an empty queue", async || {
             link.budget.try_reserve(usize::MAX)
         })
