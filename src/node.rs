@@ -252,6 +252,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::Busy`]: an earlier change or a handover is incomplete, the leader has reached
     ///   `max_uncommitted_size`, a new voter has not [caught up](FollowerStatus::is_caught_up), or
     ///   no majority of the future voters is live and has acknowledged an entry of this leader.
+    ///   Or the current voters have a majority with disk space, and the future ones do not.
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, no voter would remain, or the changes do not fit in an envelope.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {

@@ -318,7 +318,7 @@ impl<M> Node<M> {
     /// Besides the [common ones](Node), and without an effect:
     /// - [`ErrorKind::InvalidInput`]: no member has had this number, or it is the last voter.
     /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters has responded since the
-    ///   request.
+    ///   request, or has disk space.
     pub async fn remove(&self, number: u64) -> Result<()> {
         self.call().remove(number).await
     }

@@ -75,6 +75,14 @@ pub(in crate::node) fn validate<S: Storage>(
         ));
     }
 
+    // A group that can store commands must stay able to. One that cannot may need any change.
+    let can_store = |id| can_vote(id) && !followers.is_full(id);
+    if is_majority(&members.voters, can_store) && !is_majority(&voters, can_store) {
+        return Err(Error::busy(
+            "no majority of the future voters has disk space for commands",
+        ));
+    }
+
     voters.sort_unstable();
     Ok(ValidChange { change, voters })
 }

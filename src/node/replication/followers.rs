@@ -464,6 +464,11 @@ impl Followers {
         silent_ticks.is_some_and(|ticks| ticks < raft.election_timeout())
     }
 
+    /// Returns whether a follower has reported that it lacks the disk space for entries.
+    pub(in crate::node) fn is_full(&self, id: u64) -> bool {
+        self.by_id.get(&id).is_some_and(Follower::is_full)
+    }
+
     /// Returns whether a follower has acknowledged an entry of this term, beyond the initial
     /// snapshot. Before that, a new node [refuses to vote](crate::node::membership::election).
     pub(in crate::node) fn will_vote<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
@@ -586,9 +591,8 @@ impl Followers {
             let ids = ids.iter().copied().chain([raft.id]);
             raft.prs().has_quorum(&ids.collect())
         };
-        let is_full = |id: &u64| self.by_id.get(id).is_some_and(Follower::is_full);
         let mut majority = voters.clone();
-        majority.retain(|id| self.is_live(raft, *id) && !is_full(id));
+        majority.retain(|id| self.is_live(raft, *id) && !self.is_full(*id));
         if !is_majority(&majority) {
             return voters;
         }

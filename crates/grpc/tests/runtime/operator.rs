@@ -135,3 +135,14 @@ pub fn copy_dir(from: &Path, to: &Path) {
     let status = Command::new("cp").arg("-R").args([from, to]).status();
     assert!(status.unwrap().success());
 }
+
+/// Returns a file system that a test can fill, or reports a skip.
+#[cfg(target_os = "linux")]
+pub fn small_disk() -> Option<raft_rocks_testkit::disk::Disk> {
+    use raft_rocks_testkit::disk::Disk;
+    use raft_rocks_testkit::environment::skip;
+
+    let disk = Disk::tmpfs(256 << 20);
+    disk.inspect_err(|error| skip("a small disk needs root", error))
+        .ok()
+}

@@ -5,6 +5,8 @@ use raft_rocks_grpc::{Consistency, ErrorKind, Node};
 use crate::admin::connect;
 use crate::cluster::{Cluster, fast_options, wait_for};
 use crate::machine::{COUNTS, Counter};
+#[cfg(target_os = "linux")]
+use crate::operator::small_disk;
 use crate::operator::{
     SHORT_TIMEOUT, raft_id, raft_ids, wait_until_ready, wait_until_running, write,
 };
@@ -78,13 +80,7 @@ async fn hanging_or_stopped_node_is_not_ready() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn node_is_not_ready_while_its_disk_is_full() {
-    use raft_rocks_testkit::disk::Disk;
-    use raft_rocks_testkit::environment::skip;
-
-    let disk = match Disk::tmpfs(256 << 20) {
-        Ok(disk) => disk,
-        Err(error) => return skip("a small disk needs root", error),
-    };
+    let Some(disk) = small_disk() else { return };
     let options = fast_options("127.0.0.1:0");
     let node = Node::start(disk.store(), Counter, options).await.unwrap();
     node.init().await.unwrap();

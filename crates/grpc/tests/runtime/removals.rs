@@ -1,12 +1,15 @@
 //! `remove` and `leave`.
 
-use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Party, Phase};
+use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Node, Party, Phase};
 use raft_rocks_testkit::until;
 
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
-use crate::operator::{has, is_caught_up, stored_table, write};
-use crate::steady::{assert_fails, steady};
+use crate::machine::Counter;
+#[cfg(target_os = "linux")]
+use crate::operator::small_disk;
+use crate::operator::{SHORT_TIMEOUT, has, is_caught_up, member, stored_table, write};
+use crate::steady::{assert_fails, form, steady};
 
 /// Each node stops as soon as its call has returned, and the rest needs no election timeout.
 #[tokio::test]
@@ -152,4 +155,32 @@ async fn removal_right_after_the_death_of_another_voter_has_no_effect() {
 
     write(cluster.node(2), "x").await;
     assert_eq!(leader.status().voters(), [1, 2, 3]);
+}
+
+/// Regression: the removal succeeded, and all further commands failed for lack of space.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn removal_that_would_make_commits_depend_on_a_full_disk_is_refused() {
+    let Some(disk) = small_disk() else { return };
+    let mut cluster = steady(3);
+    cluster.start(1).await;
+    cluster.start(3).await;
+    let full = Node::start(disk.store(), Counter, cluster.options(2)).await;
+    cluster.nodes.insert(2, full.unwrap());
+    form(&cluster).await;
+
+    disk.resize_to_leave(256 << 10).unwrap();
+    let leader = cluster.node(1).with_timeout(SHORT_TIMEOUT);
+    wait_for(&leader, |status| {
+        let progress = member(status, 2).and_then(|member| member.progress.as_ref());
+        progress.is_some_and(|progress| progress.is_disk_full)
+    })
+    .await;
+
+    assert_fails(leader.remove(3).await, ErrorKind::Unavailable, "disk space");
+    write(cluster.node(1), "x").await;
+
+    // The full member itself can go.
+    cluster.node(1).remove(2).await.unwrap();
+    cluster.wait_for_removal(2).await;
 }
