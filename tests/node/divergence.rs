@@ -290,6 +290,30 @@ fn snapshot(term: u64, index: u64, log_term: u64) -> Message {
     message
 }
 
+/// Otherwise a leader with another history could step down and win again, instead of meeting a
+/// leader of the majority.
+#[test]
+fn disputed_leader_gets_no_vote() {
+    for is_disputed in [false, true] {
+        let mut cluster = Cluster::new(3, Place::Memory);
+        cluster.restart_under(&[1, 2, 3]);
+        let mut receive = |message| {
+            let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
+            cluster.node(2).step(envelope).unwrap();
+            cluster.output(2)
+        };
+        if is_disputed {
+            receive(message(MessageType::MsgHeartbeat, 3, 3, 0, 0));
+        }
+
+        // The context of a handover overrides the lease of the current leader.
+        let mut request = message(MessageType::MsgRequestVote, 3, 9, 9, 8);
+        request.context = raft_rocks::raft::CAMPAIGN_TRANSFER.to_vec().into();
+        request.commit = 2;
+        assert_eq!(receive(request).is_empty(), is_disputed);
+    }
+}
+
 /// Node 2 follows node 1 in term 2, and has committed the command `x` at index 3. Each message
 /// begins a dispute, unless it is from an earlier term.
 #[test]
