@@ -19,8 +19,6 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer timeouts are shortened to a year, because their deadlines could overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The election timeouts for which a connection may leave its frames or calls unanswered.
-const SILENT_ELECTIONS: u32 = 3;
 /// Keeps very short ticks from ending each connection before its handshakes are complete.
 const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
@@ -231,8 +229,11 @@ impl Options {
     }
 
     /// Returns the time without a response after which the node replaces a connection.
+    ///
+    /// By default these are 30 ticks. A member thus reaches a node that has lost its store before
+    /// that node accepts `init`, even if a proxy keeps the old connection open.
     pub(crate) fn silence_timeout(&self) -> Duration {
-        (SILENT_ELECTIONS * self.election_timeout()).max(SILENCE_TIMEOUT_MIN)
+        (self.election_timeout() * 3 / 2).max(SILENCE_TIMEOUT_MIN)
     }
 
     /// Refuses invalid options, and takes the number from the certificate.

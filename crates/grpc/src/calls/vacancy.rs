@@ -21,8 +21,7 @@ use crate::generated::peer::{ProbeResponse, Quiet};
 use crate::options::Options;
 use crate::shared::{Shared, already_in_cluster};
 
-/// Gives a member time to notice that its connection to the lost store has failed, which can take
-/// two default election timeouts if the store's machine has vanished.
+/// Gives a member time to give up its connection to the lost store, and to open another one.
 const QUIET_TICKS: u32 = 40;
 
 /// Fails if the node at one of `addresses` runs in a cluster.
@@ -132,4 +131,17 @@ fn check_quiet(options: &Options, address: &str, quiet: &Quiet, waited: Duration
         return Err(Error::new(ErrorKind::AlreadyExists, text));
     }
     Err(Error::unavailable(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: behind a proxy that kept dead connections open, the first call came too late.
+    #[test]
+    fn member_replaces_a_silent_connection_well_before_init_is_accepted() {
+        let options = Options::new("127.0.0.1:1");
+        let first_call = options.silence_timeout() + 2 * options.tick;
+        assert!(first_call <= QUIET_TICKS * options.tick * 4 / 5);
+    }
 }
