@@ -1,20 +1,17 @@
 //! The client of the service for administration.
 
-use std::error::Error as StdError;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_rocks::node::NodeConfig;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::rustls;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::calls::attempt::REMOTE_CALL_BYTES;
 use crate::calls::request::{NewMember, check_command_len};
-use crate::error::{Error, ErrorKind, Result, causes, is_from_node};
+use crate::error::{Error, ErrorKind, Result, is_from_node, is_tls_failure};
 use crate::generated::admin::admin_client::AdminClient as Stub;
 use crate::generated::admin::{AddRequest, Empty, MemberNumber, ProposeRequest, StatusResponse};
 #[cfg(feature = "internal")]
@@ -82,7 +79,7 @@ impl AdminClient {
         let advice =
             "check the address, and that both sides have certificates of one authority, or none";
         let error = Error::from_status(address, &status);
-        if causes(&status).any(is_tls_error) {
+        if is_tls_failure(&status) {
             Err(error
                 .with_kind(ErrorKind::PermissionDenied)
                 .with_advice(advice))
@@ -268,13 +265,4 @@ impl StatusResponse {
         let members = self.members.iter();
         settled_voters(members.map(|member| (member.number, member.is_voter)))
     }
-}
-
-/// Returns whether `error` is an `io::Error` that wraps an error of rustls. The wrapped error needs
-/// this check, because it does not appear in the chain of sources.
-fn is_tls_error(error: &(dyn StdError + 'static)) -> bool {
-    let wrapped = error
-        .downcast_ref::<io::Error>()
-        .and_then(io::Error::get_ref);
-    wrapped.is_some_and(|wrapped| wrapped.is::<rustls::Error>())
 }

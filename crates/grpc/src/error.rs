@@ -2,8 +2,10 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
+use tokio_rustls::rustls;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -227,8 +229,16 @@ pub(crate) fn is_from_node(status: &Status) -> bool {
     status.metadata().contains_key(KIND_KEY)
 }
 
+/// Returns whether a call has failed because one side has refused the other in TLS.
+pub(crate) fn is_tls_failure(status: &Status) -> bool {
+    // An `io::Error` wraps the error of rustls, and does not list it among its sources.
+    causes(status)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref())
+        .any(|wrapped| wrapped.is::<rustls::Error>())
+}
+
 /// Returns the errors of the connection behind a status, from the outermost to the innermost.
-pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())
 }
 

@@ -58,6 +58,7 @@ impl<M: Machine> Node<M> {
     ///   number or program, is a restored backup, or belongs to a cluster that another node is to
     ///   replace by force.
     /// - [`ErrorKind::AlreadyExists`]: this node is to force a new cluster, but a seed runs in one.
+    ///   The kind is [`ErrorKind::Unavailable`] if certificates or names keep it from asking them.
     /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
     ///   and start again. Otherwise keep it, and repair it or force a new cluster.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
@@ -92,6 +93,7 @@ impl<M: Machine> Node<M> {
     ///   keeps calling one of them. The text names that node.
     /// - [`ErrorKind::Unavailable`]: a seed has not answered or is a load balancer, or the 40 ticks
     ///   have not passed before the timeout.
+    /// - [`ErrorKind::InvalidInput`]: the node has [`Options::force_new_cluster`].
     pub async fn init(&self) -> Result<()> {
         self.call().init().await
     }

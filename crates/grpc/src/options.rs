@@ -155,7 +155,7 @@ impl Options {
     /// |---|---|
     /// | of `CLUSTER`, started as `NUMBER` | The node forms the new cluster. The directory can also be a copy or a restored backup of any member, or the store of a bare `DurableNode` whose cluster has this name. |
     /// | of `CLUSTER`, started as another number | The start fails. The node joins once its directory is empty. |
-    /// | empty | The node starts as usual, but never joins `CLUSTER`. |
+    /// | empty | The node starts as usual, but never joins `CLUSTER`, and refuses `init`. |
     /// | of another cluster | The option has no effect. |
     ///
     /// The survivor first asks its seeds, and fails to start while one of them runs in any cluster.

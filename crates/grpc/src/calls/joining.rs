@@ -235,7 +235,7 @@ async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
     }
 
     let have_all_answered = answers.iter().all(|probed| probed.response.is_ok());
-    if have_all_answered {
+    if have_all_answered || matches!(shared.options.survivor(), Ok(Some(_))) {
         reasons.push(
             match vacancy::check(shared, answers, Duration::ZERO).await {
                 Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result, is_tls_failure};
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
 use crate::net::connector::{CONNECT_TIMEOUT, channel, channel_to_socket};
@@ -139,6 +139,9 @@ async fn probe(
 
     match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if is_tls_failure(&status) => {
+            Err(Error::from_status(label, &status).with_kind(ErrorKind::PermissionDenied))
+        }
         Ok(Err(status)) => Err(Error::from_status(label, &status).without_effect()),
         Err(_) => Err(Error::unavailable(format!("{label} does not respond"))),
     }

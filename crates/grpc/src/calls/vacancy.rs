@@ -24,22 +24,59 @@ use crate::shared::{Shared, already_in_cluster};
 /// Gives a member time to give up its connection to the lost store, and to open another one.
 const QUIET_TICKS: u32 = 40;
 
-/// Fails if the node at one of `addresses` runs in a cluster.
+/// Fails if the node at one of `addresses` runs in a cluster, or may do so unnoticed.
 pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) -> Result<()> {
-    for probed in probe_seeds(shared, addresses).await {
-        if let Ok(response) = probed.response
-            && !response.cluster.is_empty()
-        {
-            let text = format!(
-                "cannot force a new cluster: the node at {} runs in cluster {:.32}; if that cluster \
-                 has a majority or can regain one, remove the option force_new_cluster; otherwise \
-                 stop its nodes, or remove them from the seeds",
-                response.address, response.cluster
-            );
-            return Err(Error::new(ErrorKind::AlreadyExists, text));
+    let answers = probe_seeds(shared, addresses).await;
+    let mut silence = Vec::new();
+
+    for probed in answers {
+        match probed.response {
+            Ok(response) if response.cluster.is_empty() => {}
+            Ok(response) => {
+                let text = format!(
+                    "cannot force a new cluster: the node at {} runs in cluster {:.32}; if that \
+                     cluster has a majority or can regain one, remove the option \
+                     force_new_cluster; otherwise stop its nodes, or remove them from the seeds",
+                    response.address, response.cluster
+                );
+                return Err(Error::new(ErrorKind::AlreadyExists, text));
+            }
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                return Err(cannot_ask(
+                    &error,
+                    "correct the certificates, or stop that node",
+                ));
+            }
+            Err(error) => silence.push(error.to_string()),
         }
     }
+
+    if !silence.is_empty() {
+        check_can_ask(&shared.options).await?;
+        log::warn!("these nodes count as lost: {}", silence.join("; "));
+    }
     Ok(())
+}
+
+/// Fails if the silence of other nodes may be this node's own fault.
+async fn check_can_ask(options: &Options) -> Result<()> {
+    if let Some(tls) = &options.tls
+        && let Err(error) = tls.check_own_certificate()
+    {
+        return Err(cannot_ask(&error, "correct this node's certificate"));
+    }
+
+    // The names of lost nodes may be gone, but a working resolver knows the node's own name.
+    match resolve(options, &options.address).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(cannot_ask(&error, "start again once names resolve")),
+    }
+}
+
+fn cannot_ask(cause: &Error, remedy: &str) -> Error {
+    Error::unavailable(format!(
+        "cannot force a new cluster, because the former one may still run: {cause}; {remedy}"
+    ))
 }
 
 /// Fails unless the answers of the seeds show that no cluster exists.
@@ -48,6 +85,15 @@ pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) 
 /// `waited`, which is the age of the caller's request. Otherwise the caller may try again.
 pub(super) async fn check(shared: &Shared, answers: &[Probed], waited: Duration) -> Result<()> {
     let options = &shared.options;
+    if let Some(survivor) = options.survivor()? {
+        return Err(Error::invalid(format!(
+            "the option force_new_cluster says that node {} has the data of cluster {}, so init \
+             would abandon that data; start that node with its directory or a restored backup, or \
+             correct the option",
+            survivor.number, survivor.former_cluster
+        )));
+    }
+
     let own_quiet = shared.callers.lock().quiet();
     let mut results = vec![check_quiet(options, &options.address, &own_quiet, waited)];
     for probed in answers {

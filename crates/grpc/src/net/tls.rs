@@ -204,6 +204,18 @@ impl Tls {
         reloading.await.unwrap_or(Ok(false))
     }
 
+    /// Fails unless the authority accepts this party's own certificate now.
+    pub(crate) fn check_own_certificate(&self) -> Result<()> {
+        let [_, certificate, _] = self.credentials.lock().pem.clone();
+        let chain =
+            Vec::from_iter(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
+
+        match chain.split_first() {
+            Some((leaf, intermediates)) => self.verify(leaf, intermediates),
+            None => Err(Error::denied("there is no certificate")),
+        }
+    }
+
     /// Returns the time in which other nodes accept the current certificate.
     pub(crate) fn validity(&self) -> Range<SystemTime> {
         self.credentials.lock().validity.clone()

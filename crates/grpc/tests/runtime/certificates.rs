@@ -51,7 +51,7 @@ fn read_files([authority, certificate, key]: &[PathBuf; 3]) -> Tls {
 }
 
 /// Returns a certificate of node 1 that is valid between two times, in hours since 1970.
-fn issue_for_hours(authority: &Authority, hours: Range<u64>) -> Tls {
+pub fn issue_for_hours(authority: &Authority, hours: Range<u64>) -> Tls {
     let root = authority.pem();
     let root_key = rcgen::KeyPair::from_pem(&root.key).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&root.certificate, root_key).unwrap();

@@ -4,9 +4,11 @@ use std::fs;
 
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftStore};
-use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Phase, Result};
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Party, Phase, Result};
 use raft_rocks_testkit::{small_files, until, until_blocking};
 
+use crate::certificates::issue_for_hours;
 use crate::cluster::{Cluster, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
@@ -191,6 +193,41 @@ async fn empty_node_with_the_option_stays_out_of_the_former_cluster() {
     let added = cluster.node(1).add(invited).await;
     assert_fails(added, ErrorKind::InvalidInput, "remove the option");
     assert_eq!(node.status().phase, Phase::Empty);
+}
+
+/// Regression: the survivor took each failed probe for a lost node, and forced a second cluster.
+#[tokio::test]
+async fn survivor_refuses_if_it_cannot_ask_its_seeds() {
+    let mut cluster = steady(2).with_tls().formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.stop(2).await;
+    let options = forcing(&cluster, 2, &former, 2);
+
+    let foreign = Authority::new("blue").unwrap().issue_tls(Party::Node(2));
+    let refused = attempt(&cluster, 2, options.tls(foreign.unwrap())).await;
+    assert_fails(refused, ErrorKind::Unavailable, "correct the certificates");
+
+    // With an expired certificate, the node could see a closed connection as well.
+    cluster.stop(1).await;
+    let expired = issue_for_hours(cluster.authority.as_ref().unwrap(), 1..2);
+    let refused = attempt(&cluster, 1, forcing(&cluster, 1, &former, 1).tls(expired)).await;
+    assert_fails(refused, ErrorKind::Unavailable, "this node's certificate");
+
+    let listen = cluster.addresses.insert(2, "db-2.invalid:7482".into());
+    let nameless = forcing(&cluster, 2, &former, 2).listen_on(listen.unwrap());
+    let refused = attempt(&cluster, 2, nameless).await;
+    assert_fails(refused, ErrorKind::Unavailable, "once names resolve");
+}
+
+/// Regression: if the named survivor was empty, the log advised `init`, which abandoned the data.
+#[tokio::test]
+async fn empty_survivor_asks_for_its_data_and_refuses_init() {
+    let mut cluster: Cluster = Cluster::new(2);
+    let options = forcing(&cluster, 1, "lost", 1);
+    let node = cluster.start_with(1, options).await;
+
+    warning(&cluster.addresses[&1], "or a restored backup").await;
+    assert_fails(node.init().await, ErrorKind::InvalidInput, "abandon");
 }
 
 #[tokio::test]
