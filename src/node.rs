@@ -313,23 +313,6 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(self.requests.add_held_change())
     }
 
-    /// Proposes or drops the held change, once its roll call has a result.
-    fn end_roll_call(&mut self) {
-        let raft = &self.raw.raft;
-        let has_result = |call: &mut RollCall| call.has_failed(raft) || call.has_majority();
-        let Some(roll_call) = self.roll_call.take_if(has_result) else {
-            return;
-        };
-
-        let is_proposed = !roll_call.has_failed(raft)
-            && guards::propose_change(&mut self.raw, roll_call.into_change()).is_ok();
-        if is_proposed {
-            self.requests.propose_held_change(&self.raw.raft);
-        } else {
-            self.requests.drop_held_change();
-        }
-    }
-
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or
     /// [`Outcome::Dropped`]. Reads write nothing, and share their round of messages to a majority.
     pub fn read(&mut self) -> RequestId {

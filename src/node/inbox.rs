@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
+use super::membership::roll_call;
 use super::replication::disputes::Verdict;
 use super::replication::reorder::skip_committed;
 use super::space::restore_size;
@@ -195,6 +196,6 @@ impl<M: StateMachine> DurableNode<M> {
 
         self.followers.step(&mut self.raw, message, sender_report);
         self.election.first_catch_up.update(&self.raw.raft);
-        self.end_roll_call();
+        roll_call::end(&mut self.roll_call, &mut self.raw, &mut self.requests);
     }
 }

@@ -47,6 +47,7 @@ use super::machine::applier::is_conf_change;
 use super::membership::changes;
 use super::membership::election::FirstCatchUp;
 use super::membership::handover::{self, Departure};
+use super::membership::roll_call;
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
@@ -153,7 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
         self.election
             .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
         self.hand_over_if_disk_is_unfit();
-        self.end_roll_call();
+        roll_call::end(&mut self.roll_call, &mut self.raw, &mut self.requests);
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.

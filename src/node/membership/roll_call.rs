@@ -7,10 +7,13 @@
 //! These heartbeats have a unique context, which every raft-rs copies into its response. The leader
 //! ignores a context that belongs to none of its reads.
 
-use raft::eraftpb::{ConfChangeV2, Message, MessageType};
-use raft::{Raft, StateRole, Storage};
+use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, RawNode, StateRole, Storage};
 
 use super::changes::{ValidChange, is_majority};
+use crate::node::calls::requests::Requests;
+use crate::node::guards;
+use crate::storage::RaftMachineStorage;
 
 /// A change of the voters that is not in the log yet, and the members that have answered.
 ///
@@ -71,7 +74,7 @@ impl RollCall {
 
     /// Returns whether the change has to be dropped: an election timeout has passed, the node has
     /// lost the lead or is handing over, or a plain `RawNode` has forwarded another change.
-    pub(in crate::node) fn has_failed<S: Storage>(&self, raft: &Raft<S>) -> bool {
+    fn has_failed<S: Storage>(&self, raft: &Raft<S>) -> bool {
         self.ticks >= raft.election_timeout()
             || raft.state != StateRole::Leader
             || raft.term != self.term
@@ -79,11 +82,27 @@ impl RollCall {
             || raft.pending_conf_index != self.previous_change_index
     }
 
-    pub(in crate::node) fn has_majority(&self) -> bool {
+    fn has_majority(&self) -> bool {
         is_majority(&self.held.voters, |id| self.present.contains(&id))
     }
+}
 
-    pub(in crate::node) fn into_change(self) -> ConfChangeV2 {
-        self.held.change
+/// Proposes or drops the held change, once the roll call in `pending` has a result.
+pub(in crate::node) fn end<T>(
+    pending: &mut Option<RollCall>,
+    raw: &mut RawNode<RaftMachineStorage>,
+    requests: &mut Requests<T>,
+) {
+    let has_result = |call: &mut RollCall| call.has_failed(&raw.raft) || call.has_majority();
+    let Some(roll_call) = pending.take_if(has_result) else {
+        return;
+    };
+
+    let is_proposed = !roll_call.has_failed(&raw.raft)
+        && guards::propose_change(raw, roll_call.held.change).is_ok();
+    if is_proposed {
+        requests.propose_held_change(&raw.raft);
+    } else {
+        requests.drop_held_change();
     }
 }
