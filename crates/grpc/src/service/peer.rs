@@ -28,6 +28,9 @@ use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
 use crate::shared::{ANY_RECEIVER, Shared};
 
+/// The responses to a stream of frames.
+type Receipts = mpsc::Sender<Result<Empty, Status>>;
+
 /// Invariants:
 /// 1. Only a message from the sender in the stream's header reaches the node.
 /// 2. A refused call changes no address.
@@ -48,25 +51,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::SendStream>, Status> {
         // One waiting receipt is enough to show that frames arrive.
         let (receipts, response) = mpsc::channel(1);
-        let service = self.clone();
-
-        tokio::spawn(async move {
-            // Senders keep their streams open, so the node ends them, or no server could shut down.
-            let result = tokio::select! {
-                result = service.receive(request, &receipts) => result,
-                () = service.shared.stopping.cancelled() => Err(service.shared.mailbox.stopped_error()),
-                () = receipts.closed() => return,
-            };
-
-            if let Err(error) = result {
-                if !error.is_retryable() && error.kind() != ErrorKind::Stopped {
-                    service
-                        .refusals
-                        .warn(|| format!("refused a stream: {error}"));
-                }
-                let _ = receipts.send(Err(error.into())).await;
-            }
-        });
+        tokio::spawn(self.clone().serve_stream(request, receipts));
         Ok(Response::new(ReceiverStream::new(response)))
     }
 
@@ -165,13 +150,29 @@ impl PeerService {
         Call::new(&self.shared, TIMEOUT_MAX).on_thread(task).await
     }
 
+    /// Receives a stream until either side ends it, and passes a refusal on to the sender.
+    async fn serve_stream(self, request: Request<Streaming<Frame>>, receipts: Receipts) {
+        let shared = &self.shared;
+        let result = tokio::select! {
+            // The last messages of a sender that has just stopped may still be readable.
+            biased;
+            result = self.receive(request, &receipts) => result,
+            () = receipts.closed() => return,
+            // Senders keep their streams open, so the node ends them, or no server could shut down.
+            () = shared.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
+        };
+
+        if let Err(error) = result {
+            if !error.is_retryable() && error.kind() != ErrorKind::Stopped {
+                self.refusals.warn(|| format!("refused a stream: {error}"));
+            }
+            let _ = receipts.send(Err(error.into())).await;
+        }
+    }
+
     /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
     /// the mailbox is full.
-    async fn receive(
-        &self,
-        request: Request<Streaming<Frame>>,
-        receipts: &mpsc::Sender<Result<Empty, Status>>,
-    ) -> Result<()> {
+    async fn receive(&self, request: Request<Streaming<Frame>>, receipts: &Receipts) -> Result<()> {
         let shared = &self.shared;
         let certified = certified_number(shared, &request)?;
         let mut frames = request.into_inner();
