@@ -313,8 +313,8 @@ impl<M> Node<M> {
     }
 
     /// Removes a member, which then stops by itself. The cluster refuses its number and its
-    /// certificate from now on, until [`add`](Self::add) invites a node with that number. To replace
-    /// a lost disk, start an empty node with its number instead.
+    /// certificate from now on, until [`add`](Self::add) invites a node with that number. To
+    /// replace a lost disk, start an empty node with its number instead.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:

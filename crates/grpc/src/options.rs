@@ -150,13 +150,12 @@ impl Options {
     /// The value is `CLUSTER/NUMBER`: the [id of the former cluster](crate::Status::cluster), and
     /// the [number](Self::number) of the surviving node. A start that needs the option prints its
     /// value. All nodes may get the option, and may keep it:
-    ///
-    /// | directory | result |
-    /// |---|---|
-    /// | of `CLUSTER`, started as `NUMBER` | The node forms the new cluster. The directory can also be a copy or a restored backup of any member, or the store of a bare `DurableNode` whose cluster has this name. |
-    /// | of `CLUSTER`, started as another number | The start fails. The node joins once its directory is empty. |
-    /// | empty | The node starts as usual, but never joins `CLUSTER`, and refuses `init`. |
-    /// | of another cluster | The option has no effect. |
+    /// - The node `NUMBER` forms the new cluster if it has a store of `CLUSTER`. That can also be a
+    ///   copy or a restored backup of any member, or the store of a bare `DurableNode` whose
+    ///   cluster has this name.
+    /// - Any other node with a store of `CLUSTER` fails to start, and joins once it is empty.
+    /// - An empty node starts as usual, but never joins `CLUSTER`, and refuses `init`.
+    /// - The option has no effect on a store of another cluster, such as the new one.
     ///
     /// The survivor first asks its seeds, and fails to start while one of them runs in any cluster.
     /// It skips this check if it was removed from `CLUSTER`. Its new cluster then admits only

@@ -156,7 +156,7 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
             Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
                 return Err(error.with_kind(ErrorKind::OutcomeUnknown));
             }
-            // The node keeps the invitation, so that it gets the invited role after its readmission.
+            // The node keeps the invitation, and so gets the invited role after its readmission.
             Err(error) if error.kind() == ErrorKind::Removed => {
                 let number = shared.options.number.unwrap_or(invitation.number);
                 return Ok(Invited::RetiredNumber(number));
@@ -217,7 +217,8 @@ fn find_cluster(answers: &[Probed]) -> Result<Option<FoundCluster>> {
         })),
         None => Err(Error::unavailable(format!(
             "the cluster of {} has no leader; start a majority of its voters; if they are lost for \
-             good, stop the rest, and start the most recent one with the option force_new_cluster {:.32}/NUMBER",
+             good, stop the rest, and start the most recent one with the option \
+             force_new_cluster {:.32}/NUMBER",
             first.address, first.cluster
         ))),
     }

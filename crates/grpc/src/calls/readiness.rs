@@ -45,7 +45,7 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
 }
 
 /// Fails if this node is the only member of its cluster, and a seed has the leader of another one.
-/// That happens if the nodes of a former cluster return after this node has created or forced its own.
+/// That happens if the nodes of a former cluster return after this node has formed its own.
 async fn check_has_no_rival(shared: &Arc<Shared>) -> Result<()> {
     // The cluster of a removed node is meant to run next to its former one.
     let table = shared.table();

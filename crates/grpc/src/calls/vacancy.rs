@@ -144,8 +144,8 @@ async fn check_is_direct(
         return Ok(());
     }
     Err(Error::unavailable(format!(
-        "the seed {seed} leads to the node at {announced}, as a load balancer would, and may hide a \
-         cluster; for init, list the address that each node announces"
+        "the seed {seed} leads to the node at {announced}, as a load balancer would, and may hide \
+         a cluster; for init, list the address that each node announces"
     )))
 }
 

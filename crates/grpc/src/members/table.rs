@@ -210,10 +210,11 @@ impl MemberTable {
         check_metadata(&join.metadata)?;
         let number = self.number_for(joiner, &join);
         self.check_address_is_free(&joiner.address, number)?;
+
         if self.retired_numbers.contains(&number) {
             let text = format!(
-                "node {number} was removed from the cluster; to let it return, call add on a member \
-                 with the address {}",
+                "node {number} was removed from the cluster; to let it return, call add on a \
+                 member with the address {}",
                 joiner.address
             );
             return Err(Error::new(ErrorKind::Removed, text));
@@ -262,6 +263,7 @@ impl MemberTable {
             None if join.stays_learner => DesiredRole::Learner,
             None => DesiredRole::Voter,
         };
+
         self.readmitted_numbers.retain(|other| *other != number);
         self.push(number, &joiner.address, join, desired_role);
         Ok(())

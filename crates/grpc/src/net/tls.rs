@@ -95,8 +95,8 @@ impl Tls {
     /// files.
     ///
     /// A running node reads the files again once per election timeout, and [renews](Tls::renew) its
-    /// certificates if they have changed. If the new files are unusable, it logs a warning and keeps
-    /// the old certificates.
+    /// certificates if they have changed. If the new files are unusable, it logs a warning and
+    /// keeps the old certificates.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`]: a file cannot be read. Otherwise as [`from_pem`](Tls::from_pem).

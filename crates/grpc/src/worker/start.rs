@@ -232,8 +232,8 @@ fn check_may_force(
     if number != survivor.number {
         return Err(Error::invalid(format!(
             "node {number} has a store of cluster {}, which the option force_new_cluster replaces \
-             by that of node {}; once that node is ready, move this directory aside and start again; \
-             to keep the former cluster, remove the option from all nodes",
+             by that of node {}; once that node is ready, move this directory aside and start \
+             again; to keep the former cluster, remove the option from all nodes",
             survivor.former_cluster, survivor.number
         )));
     }
