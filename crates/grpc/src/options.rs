@@ -161,6 +161,9 @@ impl Options {
     /// It skips this check if it was removed from `CLUSTER`. Its new cluster then admits only
     /// [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
     ///
+    /// While the survivor has this option and is the only member, it refuses commands whenever a
+    /// seed has the leader of another cluster, as after the return of the former majority.
+    ///
     /// The log continues at the number of microseconds since 1970. With a correct clock, an index
     /// is thus never used twice, even if the same backup is restored again.
     pub fn force_new_cluster(mut self, cluster_and_number: impl Into<String>) -> Self {

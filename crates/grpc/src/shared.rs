@@ -110,6 +110,8 @@ pub(crate) struct Shared {
     /// Held during an attempt to create or to join a cluster.
     pub first_start: Arc<tokio::sync::Mutex<()>>,
     pub invitation: Mutex<Option<Invitation>>,
+    /// The reason for which the survivor of a forced cluster refuses commands, if it does.
+    pub rival: Mutex<Option<String>>,
     /// The bytes that the node should publish, or `None` to keep the published ones.
     pub metadata: Mutex<Option<Vec<u8>>>,
     /// The thread takes this handle before it closes the store.
@@ -140,6 +142,7 @@ impl Shared {
             leader_channel: Mutex::default(),
             first_start: Arc::default(),
             invitation: Mutex::default(),
+            rival: Mutex::default(),
             metadata: Mutex::new(options.metadata.clone()),
             storage: Mutex::new(Some(storage.clone())),
             has_shared_routes: AtomicBool::new(false),

@@ -4,6 +4,7 @@
 //! probes its seeds and the other members in these cases:
 //! - It knows no leader. The others may have moved, lack its address, or have removed it.
 //! - It is the only member. It warns of seeds that have another cluster, and so will never join it.
+//!   With the option `force_new_cluster`, it also refuses commands while such a cluster works.
 //! - Its thread hangs. It can then forward commands to a leader that was elected meanwhile.
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tokio::time::sleep;
 use super::attempt::Call;
 use super::joining::try_join;
 use super::probe::{Probed, probe_all};
+use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
@@ -90,6 +92,11 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 /// the other nodes if it has no leader, no working thread or no row in the table, or if it is the
 /// only member.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
+    if call.shared.options.survivor()?.is_some() {
+        let rival = find_rival(&call.shared).await;
+        *call.shared.rival.lock() = rival;
+    }
+
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
 

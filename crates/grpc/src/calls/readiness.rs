@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::attempt::Call;
-use super::probe::probe_seeds;
+use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::DesiredRole;
 use crate::mailbox::{Consistency, QueryFunction};
@@ -36,38 +36,12 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
     }
 
     // Seeds that do not answer in time are no reason to keep clients away.
-    if let Ok(result) = call.wait("the seeds", check_has_no_rival(shared)).await {
-        result?;
+    if let Ok(Some(reason)) = call.wait("the seeds", find_rival(shared)).await {
+        return Err(not_ready(shared, &reason));
     }
 
     // The first check may have seen an outdated configuration. This one follows the read.
     check_state(shared)
-}
-
-/// Fails if this node is the only member of its cluster, and a seed has the leader of another one.
-/// That happens if the nodes of a former cluster return after this node has formed its own.
-async fn check_has_no_rival(shared: &Arc<Shared>) -> Result<()> {
-    // The cluster of a removed node is meant to run next to its former one.
-    let table = shared.table();
-    if table.rows.len() > 1 || table.needs_invitation {
-        return Ok(());
-    }
-
-    let own_cluster = &shared.identity()?.cluster;
-    for probed in probe_seeds(shared, &shared.options.seeds).await {
-        if let Ok(response) = probed.response
-            && response.leader.is_some()
-            && response.cluster != *own_cluster
-        {
-            let reason = format!(
-                "it is alone in its cluster, while its seed {} works in cluster {:.32}; correct \
-                 the seeds, or stop the nodes of one cluster",
-                response.address, response.cluster
-            );
-            return Err(not_ready(shared, &reason));
-        }
-    }
-    Ok(())
 }
 
 /// Checks everything that needs no message.

@@ -118,6 +118,13 @@ impl Requests {
         let mut accepted = Accepted::default();
         match action {
             Action::Propose(command) => {
+                if let Some(reason) = &*self.shared.rival.lock() {
+                    let address = &self.shared.options.address;
+                    return Err(Error::unavailable(format!(
+                        "the node at {address} takes no commands: {reason}"
+                    )));
+                }
+
                 let command = self.preprocess(command.into())?;
                 accepted.request = Some(node.propose(command)?);
             }

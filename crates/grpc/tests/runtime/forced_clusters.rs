@@ -5,14 +5,14 @@ use std::fs;
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Party, Phase, Result};
+use raft_rocks_grpc::{Error, ErrorKind, NewMember, Node, Options, Party, Phase, Result};
 use raft_rocks_testkit::{small_files, until, until_blocking};
 
 use crate::certificates::issue_for_hours;
 use crate::cluster::{Cluster, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
-use crate::operator::{REMEDY, has, wait_until_ready, write};
+use crate::operator::{REMEDY, SHORT_TIMEOUT, has, wait_until_ready, write};
 use crate::steady::{assert_fails, steady};
 
 /// Returns the options that let the node `survivor` replace the cluster `former`.
@@ -230,8 +230,9 @@ async fn empty_survivor_asks_for_its_data_and_refuses_init() {
     assert_fails(node.init().await, ErrorKind::InvalidInput, "abandon");
 }
 
+/// Regression: both clusters were ready, and accepted commands.
 #[tokio::test]
-async fn survivor_is_not_ready_while_the_former_majority_works_again() {
+async fn survivor_does_not_serve_while_the_former_majority_works_again() {
     let mut cluster: Cluster = Cluster::new(3).formed().await;
     let former = id_of(cluster.node(1));
     cluster.stop_all().await;
@@ -240,15 +241,21 @@ async fn survivor_is_not_ready_while_the_former_majority_works_again() {
 
     cluster.start(2).await;
     cluster.start(3).await;
-    until("a rival", async || {
-        let error = survivor.check_ready().await.err()?;
-        error.to_string().contains(&former).then_some(())
+    let impatient = survivor.with_timeout(SHORT_TIMEOUT);
+    let names_rival = |error: &Error| error.to_string().contains(&former);
+    until("a failed probe", async || {
+        survivor.check_ready().await.err().filter(names_rival)
+    })
+    .await;
+    until("a refused command", async || {
+        impatient.propose("x").await.err().filter(names_rival)
     })
     .await;
 
     cluster.stop(2).await;
     cluster.stop(3).await;
     wait_until_ready(&survivor).await;
+    write(&survivor, "x").await;
 }
 
 #[tokio::test]
