@@ -451,34 +451,44 @@ fn node_stays_stopped_after_a_failure_of_its_machine() {
 /// before it can write that entry. It must wait for the write, and then become the leader.
 #[test]
 fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
-    let mut cluster = Cluster::new(1, Place::Memory);
+    // Node 2 becomes the sole voter, and still takes node 1 for its leader.
+    let mut cluster = Cluster::new(2, Place::Memory);
+    cluster.lose_kind(MessageType::MsgTimeoutNow);
+    cluster.change(RemoveNode, 1);
+    cluster.stop(1);
 
-    // The log of node 1 ends at index 2 in term 2. A made-up leader of term 3 appends entry 3. It
-    // then gives the first reason: `MsgTimeoutNow` requests a campaign at once.
+    let status = cluster.node(2).status();
+    assert_eq!(cluster.node(2).members().voters, [2]);
+    assert_eq!(status.leader, Some(1));
+
+    // A late append of that leader arrives. It is followed by the first reason: `MsgTimeoutNow`
+    // requests a campaign at once.
     let mut message = Message::default();
-    message.from = 2;
-    message.to = 1;
-    message.term = 3;
-    message.index = 2;
-    message.log_term = 2;
-    message.entries.push(entry(3, 3, "x"));
+    message.from = 1;
+    message.to = 2;
+    message.term = status.term;
+    message.index = status.last_index;
+    message.log_term = status.term;
+    let late_entry = entry(status.last_index + 1, status.term, "x");
+    message.entries.push(late_entry);
+
     for kind in [MessageType::MsgAppend, MessageType::MsgTimeoutNow] {
         message.set_msg_type(kind);
         cluster
-            .node(1)
+            .node(2)
             .step(Envelope::from_plain(CLUSTER, message.clone()).unwrap())
             .unwrap();
     }
 
     // The second reason is that the longest election timeout passes. These ticks handle no Ready,
     // so the entry stays unwritten.
-    (0..2 * ELECTION_TICKS).for_each(|_| cluster.node(1).tick());
+    (0..2 * ELECTION_TICKS).for_each(|_| cluster.node(2).tick());
 
     // `Cluster::tick` does handle Readies. The node writes the entry after the first tick, and the
     // other ticks leave time for an election.
-    cluster.tick(&[1], 1 + 2 * ELECTION_TICKS);
-    assert_eq!(cluster.node(1).leader(), Some(1));
-    assert_eq!(cluster.count(1), 1);
+    cluster.tick(&[2], 1 + 2 * ELECTION_TICKS);
+    assert_eq!(cluster.node(2).leader(), Some(2));
+    assert_eq!(cluster.count(2), 1);
 }
 
 /// Node 3 must refuse a leader's heartbeat if it was bootstrapped on its own, or belongs to a
