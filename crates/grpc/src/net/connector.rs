@@ -8,11 +8,17 @@
 //! therefore replace it when it leaves their calls or frames unanswered. The rare pings only close
 //! the connection of a call that has no deadline.
 
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::net::SocketAddr;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
+use tokio::net::lookup_host;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
 use super::address::Address;
@@ -33,7 +39,8 @@ const PROBES: u32 = 3;
 /// Returns a channel that connects at its first use. With TLS, the receiver needs the certificate
 /// of the node `number`, or without a number that of any node.
 pub(crate) fn channel(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<Channel> {
-    Ok(endpoint(address, tls, number)?.connect_with_connector_lazy(connector()))
+    let endpoint = endpoint(address, tls, number)?;
+    Ok(endpoint.connect_with_connector_lazy(connector(GaiResolver::new())))
 }
 
 /// Returns a [`channel`] to `socket`, which is one of the addresses to which `address` resolves.
@@ -45,14 +52,17 @@ pub(crate) fn channel_to_socket(
     // The requests keep the name, by which a proxy may route them.
     let origin = endpoint(address, tls, None)?.uri().clone();
     let endpoint = endpoint(&socket.to_string(), tls, None)?.origin(origin);
-    Ok(endpoint.connect_with_connector_lazy(connector()))
+    Ok(endpoint.connect_with_connector_lazy(connector(GaiResolver::new())))
 }
 
 /// Returns a [`channel`], and a guard whose drop closes its connection and ends its calls.
 ///
 /// Dropping a channel is not enough for a stream that waits for the receiver's window. hyper would
 /// keep that stream and its connection until the receiver reads again.
-pub(crate) fn closable_channel(
+///
+/// This call resolves the name, so that a slow resolver does not count against the timeouts of the
+/// channel's user.
+pub(crate) async fn closable_channel(
     address: &str,
     tls: Option<&Tls>,
     number: Option<u64>,
@@ -60,8 +70,31 @@ pub(crate) fn closable_channel(
     let closed = CancellationToken::new();
     let endpoint = endpoint(address, tls, number)?.executor(SpawnUntil(closed.clone()));
 
-    let channel = endpoint.connect_with_connector_lazy(connector());
+    let sockets = lookup_host(address)
+        .await
+        .map_err(|error| Error::unavailable(format!("cannot resolve {address}: {error}")))?;
+    let resolver = Resolved(sockets.collect());
+
+    let channel = endpoint.connect_with_connector_lazy(connector(resolver));
     Ok((channel, closed.drop_guard()))
+}
+
+/// A resolver that returns the result of an earlier lookup.
+#[derive(Clone)]
+struct Resolved(Vec<SocketAddr>);
+
+impl Service<Name> for Resolved {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Name) -> Self::Future {
+        ready(Ok(self.0.clone().into_iter()))
+    }
 }
 
 /// Runs the tasks of a connection until the token is cancelled.
@@ -86,8 +119,8 @@ fn endpoint(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<End
     Ok(with_pings(endpoint))
 }
 
-fn connector() -> HttpConnector {
-    let mut connector = HttpConnector::new();
+fn connector<R>(resolver: R) -> HttpConnector<R> {
+    let mut connector = HttpConnector::new_with_resolver(resolver);
     // tonic adds TLS itself.
     connector.enforce_http(false);
     connector.set_nodelay(true);

@@ -149,7 +149,7 @@ impl Route {
     async fn send_all(&self, queued: mpsc::UnboundedReceiver<Queued>) -> Result<()> {
         let tls = self.options.tls.as_ref();
         let (channel, _close_on_return) =
-            closable_channel(&self.receiver.address, tls, Some(self.receiver.number))?;
+            closable_channel(&self.receiver.address, tls, Some(self.receiver.number)).await?;
 
         let mut client = PeerClient::new(channel);
         let response = self.wait(client.send(self.frames(queued))).await?;
@@ -218,7 +218,7 @@ mod tests {
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let listener = socket.listen(1).unwrap();
 
-        let address = listener.local_addr().unwrap().to_string();
+        let address = format!("localhost:{}", listener.local_addr().unwrap().port());
         let receiver = Contact {
             number: 2,
             address,
@@ -272,6 +272,30 @@ mod tests {
             link.budget.try_reserve(usize::MAX)
         })
         .await;
+    }
+
+    /// Regression: the lookup counted as silence of the receiver, so the link never connected.
+    #[test]
+    fn slow_resolver_does_not_fail_the_stream() {
+        let silence_timeout = Duration::from_secs(1);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
+
+        runtime.block_on(async {
+            // The lookup has to wait for the only thread of the pool.
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+
+            let (link, listener) = flooded_link_with_timeout(None, silence_timeout);
+            let queue = &link.stream.as_ref().unwrap().queue;
+            assert!(timeout(2 * silence_timeout, queue.closed()).await.is_err());
+
+            drop(release);
+            timeout(DEADLINE, listener.accept()).await.unwrap().unwrap();
+        });
     }
 
     /// Regression: the handshake had no timeout.
