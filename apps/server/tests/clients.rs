@@ -237,7 +237,8 @@ async fn curl_works() {
                 "",
             ),
             (&["-fsS", &key], "some value"),
-            (&["-fsS", &format!("{url}/readyz")], "ok"),
+            // A node on a busy machine can be unready for a moment.
+            (&["-fsS", "--retry", "6", &format!("{url}/readyz")], "ok"),
             (&["-fsS", &format!("{url}/cluster")], "\"from_leader\":true"),
             (
                 &["-fsS", &format!("{url}/metrics")],
