@@ -462,15 +462,16 @@ fn failed_start_exits_with_1() {
     let node = node.to_str().unwrap();
     let any = "127.0.0.1:0";
     let mut report = String::new();
+    // Neither the test kit nor the kernel assigns the port 32001 to other tests.
     for arguments in [
         &["--listen", "nowhere"][..],
-        &["--peer-listen", "0.0.0.0:10001"],
-        &["--peer-listen", "0.0.0.0:10001", "--insecure"],
+        &["--peer-listen", "0.0.0.0:32001"],
+        &["--peer-listen", "0.0.0.0:32001", "--insecure"],
         &["--advertise", "[::]:7482"],
         &["--advertise", "somewhere"],
-        &["--listen", "0.0.0.0:10001"],
-        &["--listen", "0.0.0.0:10001", "--insecure-clients"],
-        &["--http-listen", "0.0.0.0:10001"],
+        &["--listen", "0.0.0.0:32001"],
+        &["--listen", "0.0.0.0:32001", "--insecure-clients"],
+        &["--http-listen", "0.0.0.0:32001"],
         &["--advertise", "10.0.0.1:7482"],
         &["--dir", "/dev/null/x"],
         &["--force-new-cluster", "xy"],
