@@ -158,8 +158,10 @@ impl Options {
     /// - The option has no effect on a store of another cluster, such as the new one.
     ///
     /// The survivor first asks its seeds, and fails to start while one of them runs in any cluster.
-    /// It skips this check if it was removed from `CLUSTER`. Its new cluster then admits only
-    /// [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
+    /// A seed counts as lost if it does not answer, or if its name does not resolve within 2 s.
+    ///
+    /// The survivor skips this check if it was removed from `CLUSTER`. Its new cluster then admits
+    /// only [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
     ///
     /// While the survivor has this option and is the only member, it refuses commands whenever a
     /// seed has the leader of another cluster, as after the return of the former majority.
