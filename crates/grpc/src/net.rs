@@ -8,5 +8,6 @@ pub(crate) mod incoming;
 pub(crate) mod link;
 pub(crate) mod rate_limited_log;
 pub(crate) mod renewal;
+pub(crate) mod resolver;
 pub(crate) mod server;
 pub(crate) mod tls;

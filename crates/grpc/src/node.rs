@@ -58,8 +58,8 @@ impl<M: Machine> Node<M> {
     ///   number or program, is a restored backup, or belongs to a cluster that another node is to
     ///   replace by force.
     /// - [`ErrorKind::AlreadyExists`]: this node is to force a new cluster, but a seed runs in one.
-    ///   The kind is [`ErrorKind::Unavailable`] if TLS keeps it from asking a seed, or if a seed is
-    ///   silent and this node's own name does not resolve.
+    ///   The kind is [`ErrorKind::Unavailable`] if TLS or a failure of the resolver keeps it from
+    ///   asking a seed, or if a seed is silent and this node's own name does not resolve.
     /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
     ///   and start again. Otherwise keep it, and repair it or force a new cluster.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,

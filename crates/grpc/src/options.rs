@@ -1,6 +1,6 @@
 //! The options of a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub struct Options {
     pub(crate) listener: Option<Arc<TcpListener>>,
     pub(crate) number: Option<u64>,
     pub(crate) seeds: Vec<String>,
-    /// The names that a test resolves itself.
-    pub(crate) hosts: BTreeMap<String, BTreeSet<SocketAddr>>,
+    /// The names that a test resolves itself. `None` is a failure of the resolver.
+    pub(crate) hosts: BTreeMap<String, Option<Vec<SocketAddr>>>,
     pub(crate) tls: Option<Tls>,
     pub(crate) is_insecure: bool,
     pub(crate) stays_learner: bool,
@@ -98,8 +98,16 @@ impl Options {
     #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub fn resolve(mut self, address: &str, sockets: impl IntoIterator<Item = SocketAddr>) -> Self {
-        self.hosts
-            .insert(address.to_owned(), sockets.into_iter().collect());
+        let sockets = Vec::from_iter(sockets);
+        self.hosts.insert(address.to_owned(), Some(sockets));
+        self
+    }
+
+    /// Makes the probes of seeds fail to resolve `address`, as if no name server responded.
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn fail_to_resolve(mut self, address: &str) -> Self {
+        self.hosts.insert(address.to_owned(), None);
         self
     }
 
@@ -158,7 +166,8 @@ impl Options {
     /// - The option has no effect on a store of another cluster, such as the new one.
     ///
     /// The survivor first asks its seeds, and fails to start while one of them runs in any cluster.
-    /// A seed counts as lost if it does not answer, or if its name does not resolve within 2 s.
+    /// A seed counts as lost if it does not answer, or if its name has no address. The start
+    /// fails if the resolver does, because the seed may then run unnoticed.
     ///
     /// The survivor skips this check if it was removed from `CLUSTER`. Its new cluster then admits
     /// only [invited](crate::Node::add) nodes, because it may still be a seed of the former one.

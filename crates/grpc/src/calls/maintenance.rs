@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::attempt::Call;
 use super::joining::try_join;
-use super::probe::{Probed, probe_all};
+use super::probe::{Probed, Target, probe_all};
 use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
@@ -189,9 +189,8 @@ fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()
     }
 
     // A removed node can answer as a seed, and must not vouch for itself under a new id.
-    let is_from_member = probed
-        .number
-        .is_some_and(|number| shared.table().member(number).is_ok());
+    let is_from_member =
+        matches!(probed.target, Target::Member(number) if shared.table().member(number).is_ok());
 
     let mut address_book = shared.address_book.lock();
     for contact in response.leader.iter().chain(&response.members) {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -13,6 +12,7 @@ use crate::error::{Error, ErrorKind, Result, is_tls_failure};
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
 use crate::net::connector::{CONNECT_TIMEOUT, channel, channel_to_socket};
+use crate::net::resolver::{cannot_resolve, check_is_known, lookup};
 use crate::options::Options;
 use crate::shared::{ANY_RECEIVER, Shared};
 
@@ -20,12 +20,21 @@ use crate::shared::{ANY_RECEIVER, Shared};
 pub(super) struct Probed {
     /// The seed, or the address of the member.
     pub address: String,
-    /// The IP address and port at which a seed was asked. It is `None` for a member, and for a name
-    /// that does not resolve.
-    pub socket: Option<SocketAddr>,
-    /// The number of the member, which its certificate has proved. It is `None` for a seed.
-    pub number: Option<u64>,
+    pub target: Target,
     pub response: Result<ProbeResponse>,
+}
+
+/// The receiver of a probe.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Target {
+    /// The member with this number, which its certificate has proved.
+    Member(u64),
+    /// One IP address and port of a seed.
+    Socket(SocketAddr),
+    /// A seed whose name has no address, such as that of a deleted pod.
+    UnknownName,
+    /// A seed that was not asked, because the resolver has failed.
+    Unresolved,
 }
 
 /// Probes all addresses of each seed and all members concurrently, apart from this node's own
@@ -59,7 +68,7 @@ pub(super) async fn probe_seeds(shared: &Arc<Shared>, seeds: &[String]) -> Vec<P
     let by_seed = probe_all(shared, seeds, &[]).join_all().await;
 
     let mut answers = Vec::from_iter(by_seed.into_iter().flatten());
-    answers.sort_by(|a, b| (&a.address, a.socket).cmp(&(&b.address, b.socket)));
+    answers.sort_by(|a, b| (&a.address, a.target).cmp(&(&b.address, b.target)));
     answers
 }
 
@@ -70,8 +79,7 @@ async fn probe_member(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
     let response = probe(&shared, channel, &address, member.id).await;
     vec![Probed {
         address,
-        socket: None,
-        number: Some(member.number),
+        target: Target::Member(member.number),
         response,
     }]
 }
@@ -81,25 +89,29 @@ async fn probe_member(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
 /// A name such as `localhost` also has addresses in an IP family that the nodes do not use. The
 /// result therefore omits a family in which no node has answered, if one has in the other family.
 async fn probe_seed(shared: Arc<Shared>, seed: String) -> Vec<Probed> {
-    let sockets = match resolve(&shared.options, &seed).await {
-        Ok(sockets) => sockets,
-        Err(error) => {
-            return vec![Probed {
-                address: seed,
-                socket: None,
-                number: None,
-                response: Err(error),
-            }];
-        }
+    let not_asked = |target, error| {
+        vec![Probed {
+            address: seed.clone(),
+            target,
+            response: Err(error),
+        }]
     };
 
+    let sockets = match resolve(&shared.options, &seed).await {
+        Ok(sockets) => sockets,
+        Err(error) => return not_asked(Target::Unresolved, error),
+    };
+    if let Err(error) = check_is_known(&seed, &sockets) {
+        return not_asked(Target::UnknownName, error);
+    }
+
     let mut probes = JoinSet::new();
-    for socket in sockets {
+    for socket in BTreeSet::from_iter(sockets) {
         probes.spawn(probe_socket(Arc::clone(&shared), seed.clone(), socket));
     }
     let mut answers = probes.join_all().await;
 
-    let is_ipv4 = |probed: &Probed| probed.socket.is_some_and(|socket| socket.is_ipv4());
+    let is_ipv4 = |probed: &Probed| matches!(probed.target, Target::Socket(SocketAddr::V4(_)));
     let answered = answers.iter().filter(|probed| probed.response.is_ok());
     let used_families = BTreeSet::from_iter(answered.map(is_ipv4));
     if !used_families.is_empty() {
@@ -118,8 +130,7 @@ async fn probe_socket(shared: Arc<Shared>, seed: String, socket: SocketAddr) -> 
 
     Probed {
         address: seed,
-        socket: Some(socket),
-        number: None,
+        target: Target::Socket(socket),
         response: probe(&shared, channel, &label, ANY_RECEIVER).await,
     }
 }
@@ -147,21 +158,11 @@ async fn probe(
     }
 }
 
-/// Returns all IP addresses of `HOST:PORT`, of which there is at least one.
-pub(super) async fn resolve(options: &Options, address: &str) -> Result<BTreeSet<SocketAddr>> {
-    if let Some(sockets) = options.hosts.get(address) {
-        return Ok(sockets.clone());
+/// Returns the result of [`lookup`], unless a test has set one.
+pub(super) async fn resolve(options: &Options, address: &str) -> Result<Vec<SocketAddr>> {
+    match options.hosts.get(address) {
+        Some(Some(sockets)) => Ok(sockets.clone()),
+        Some(None) => Err(cannot_resolve(address, "no name server responds")),
+        None => lookup(address).await,
     }
-
-    let failure = |cause: &str| Error::unavailable(format!("cannot resolve {address}: {cause}"));
-    let sockets = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-        Ok(Ok(sockets)) => BTreeSet::from_iter(sockets),
-        Ok(Err(error)) => return Err(failure(&error.to_string())),
-        Err(_) => return Err(failure("timed out")),
-    };
-
-    if sockets.is_empty() {
-        return Err(failure("the name has no address"));
-    }
-    Ok(sockets)
 }

@@ -16,14 +16,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::probe::{Probed, probe_seeds, resolve};
+use super::probe::{Probed, Target, probe_seeds, resolve};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{ProbeResponse, Quiet};
+use crate::net::resolver::check_is_known;
 use crate::options::Options;
 use crate::shared::{Shared, already_in_cluster};
 
 /// Gives a member time to give up its connection to the lost store, and to open another one.
 const QUIET_TICKS: u32 = 40;
+
+const RESOLVER_REMEDY: &str = "start again once names resolve";
 
 /// Fails if the node at one of `addresses` runs in a cluster, or may do so unnoticed.
 pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) -> Result<()> {
@@ -48,6 +51,9 @@ pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) 
                     "correct the certificates, or stop that node",
                 ));
             }
+            Err(error) if probed.target == Target::Unresolved => {
+                return Err(cannot_ask(&error, RESOLVER_REMEDY));
+            }
             Err(error) => silence.push(error.to_string()),
         }
     }
@@ -68,10 +74,10 @@ async fn check_can_ask(options: &Options) -> Result<()> {
     }
 
     // The names of lost nodes may be gone, but a working resolver knows the node's own name.
-    match resolve(options, &options.address).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(cannot_ask(&error, "start again once names resolve")),
-    }
+    resolve(options, &options.address)
+        .await
+        .and_then(|sockets| check_is_known(&options.address, &sockets))
+        .map_err(|error| cannot_ask(&error, RESOLVER_REMEDY))
 }
 
 fn cannot_ask(cause: &Error, remedy: &str) -> Error {
@@ -163,9 +169,9 @@ async fn check_is_direct(
     }
 
     let sockets = resolve(options, announced).await?;
-    if probed
-        .socket
-        .is_some_and(|socket| sockets.contains(&socket))
+    check_is_known(announced, &sockets)?;
+    if let Target::Socket(socket) = probed.target
+        && sockets.contains(&socket)
     {
         return Ok(());
     }

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
-use tokio::net::lookup_host;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
 use super::address::Address;
+use super::resolver::{check_is_known, lookup};
 use super::tls::Tls;
 use crate::error::{Error, Result};
 
@@ -70,12 +70,10 @@ pub(crate) async fn closable_channel(
     let closed = CancellationToken::new();
     let endpoint = endpoint(address, tls, number)?.executor(SpawnUntil(closed.clone()));
 
-    let sockets = lookup_host(address)
-        .await
-        .map_err(|error| Error::unavailable(format!("cannot resolve {address}: {error}")))?;
-    let resolver = Resolved(sockets.collect());
+    let sockets = lookup(address).await?;
+    check_is_known(address, &sockets)?;
 
-    let channel = endpoint.connect_with_connector_lazy(connector(resolver));
+    let channel = endpoint.connect_with_connector_lazy(connector(Resolved(sockets)));
     Ok((channel, closed.drop_guard()))
 }
 

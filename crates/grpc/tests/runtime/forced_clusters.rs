@@ -219,6 +219,24 @@ async fn survivor_refuses_if_it_cannot_ask_its_seeds() {
     assert_fails(refused, ErrorKind::Unavailable, "once names resolve");
 }
 
+/// Regression: during an outage of DNS, the seeds counted as lost although they ran. The node's own
+/// name proved nothing, because it needed no name server.
+#[tokio::test]
+async fn survivor_tells_a_failed_resolver_from_the_name_of_a_lost_node() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let former = id_of(cluster.node(1));
+    cluster.stop_all().await;
+
+    let seed = "localhost:1";
+    let options = forcing(&cluster, 1, &former, 1).seeds([seed]);
+    let refused = attempt(&cluster, 1, options.clone().fail_to_resolve(seed)).await;
+    assert_fails(refused, ErrorKind::Unavailable, "once names resolve");
+
+    let survivor = cluster.start_with(1, options.resolve(seed, [])).await;
+    wait_until_ready(&survivor).await;
+    assert_ne!(id_of(&survivor), former);
+}
+
 /// Regression: if the named survivor was empty, the log advised `init`, which abandoned the data.
 #[tokio::test]
 async fn empty_survivor_asks_for_its_data_and_refuses_init() {
