@@ -7,14 +7,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::{self, Empty};
-use raft_rocks_grpc::{AdminClient, ErrorKind, Party, Tls};
+use raft_rocks_grpc::{AdminClient, ErrorKind, Party, Phase, Tls};
 use raft_rocks_testkit::{scratch, until};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 
 use crate::admin::connect;
 use crate::cluster::{Cluster, new_address};
-use crate::logging::warning;
+use crate::logging::{OwnLines, warning};
 use crate::own_server::serve;
 use crate::steady::{assert_fails, form, steady};
 
@@ -112,6 +112,35 @@ async fn certificate_of_another_authority_or_cluster_is_refused() {
     );
 
     connect(&cluster, 1).await.propose("x").await.unwrap();
+}
+
+#[tokio::test]
+async fn joiner_without_a_certificate_of_the_authority_stays_out_and_is_logged() {
+    let mut cluster = steady(1).with_tls().formed().await;
+    let lines = OwnLines::record();
+    let blue = cluster.authority.as_ref().unwrap();
+    let impostor = Authority::new("blue").unwrap();
+    let forged = issue(&impostor, Party::Node(2), &[blue]);
+
+    let joiner = cluster.start_with(2, cluster.options(2).tls(forged)).await;
+
+    lines.wait_for("the TLS handshake has failed").await;
+    assert_eq!(joiner.status().phase, Phase::Empty);
+    assert_eq!(cluster.node(1).status().members.len(), 1);
+}
+
+#[tokio::test]
+async fn nodes_take_their_numbers_from_their_certificates() {
+    let mut cluster = steady(1).with_tls();
+    for number in [1, 7] {
+        let tls = cluster.tls(Party::Node(number)).unwrap();
+        let options = cluster.bare_options(number).seeds(&cluster.seeds).tls(tls);
+        cluster.start_with(number, options).await;
+    }
+
+    form(&cluster).await;
+
+    assert_eq!(cluster.node(7).status().number, Some(7));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Lets tests see the log lines of their nodes. `RUST_LOG` prints them as usual.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
+use std::rc::Rc;
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
@@ -54,4 +55,25 @@ pub async fn warning(address: &str, text: &str) -> String {
         WARNINGS.lock().iter().find(is_wanted).cloned()
     })
     .await
+}
+
+/// The lines of the thread of a test, which also runs the connections of its nodes. They serve
+/// where a line names no address that would tell it from those of other tests.
+pub struct OwnLines(Rc<RefCell<Vec<String>>>);
+
+impl OwnLines {
+    pub fn record() -> OwnLines {
+        let lines = Rc::new(RefCell::new(Vec::new()));
+        let recorded = Rc::clone(&lines);
+        listen(move |line| recorded.borrow_mut().push(line.to_owned()));
+        OwnLines(lines)
+    }
+
+    pub async fn wait_for(&self, text: &str) {
+        until(text, async || {
+            let lines = self.0.borrow();
+            lines.iter().find(|line| line.contains(text)).map(drop)
+        })
+        .await;
+    }
 }

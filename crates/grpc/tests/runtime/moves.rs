@@ -3,11 +3,14 @@
 use std::net::TcpListener;
 
 use raft_rocks_grpc::{ErrorKind, Phase};
+use raft_rocks_testkit::until;
 
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
-use crate::operator::{SHORT_TIMEOUT, assert_never, copy_dir, has, member, write};
-use crate::steady::assert_fails;
+use crate::operator::{
+    SHORT_TIMEOUT, assert_never, copy_dir, has, member, wait_until_ready, write,
+};
+use crate::steady::{assert_fails, steady};
 
 async fn move_node(cluster: &mut Cluster, number: u64) {
     cluster.stop(number).await;
@@ -35,6 +38,26 @@ async fn all_members_move_in_turn_and_the_leader_stores_their_addresses() {
         cluster.start(number).await;
     }
     assert!(has(cluster.node(3), "x").await);
+}
+
+/// The leader and node 2 know only each other's old address. Node 3 has not moved, and knows the
+/// leader's new one.
+#[tokio::test]
+async fn moved_member_finds_a_leader_that_moved_while_it_was_down() {
+    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    cluster.stop(2).await;
+    move_node(&mut cluster, 1).await;
+    until("a handover", async || {
+        cluster.node(1).hand_over_to(1).await.ok()
+    })
+    .await;
+
+    let moved = cluster.start_elsewhere(2).await;
+    moved.confirm_move().await.unwrap();
+
+    wait_until_ready(&moved).await;
+    cluster.wait_for_stored_address(1).await;
+    cluster.wait_for_stored_address(2).await;
 }
 
 #[tokio::test]
@@ -121,6 +144,35 @@ async fn copies_call_no_original_and_admit_no_joiner() {
     for original in originals {
         original.set_nonblocking(true).unwrap();
         original.accept().unwrap_err();
+    }
+}
+
+/// An operator creates a cluster for staging from a copy of one directory. Its nodes have the
+/// numbers of the originals, but other addresses and seeds.
+#[tokio::test]
+async fn copy_forces_a_separate_cluster_while_the_originals_run() {
+    let mut production = steady(3).formed().await;
+    let mut staging = steady(2);
+    let former = production.node(1).status().cluster.unwrap();
+    write(production.node(1), "common").await;
+    assert!(has(production.node(2), "common").await);
+
+    production.stop(2).await;
+    copy_dir(&production.dir(2), &staging.dir(2));
+    production.start(2).await;
+
+    let forcing = staging.options(2).force_new_cluster(format!("{former}/2"));
+    staging.start_with(2, forcing).await;
+    staging.start(1).await;
+    staging.wait_for_voters(&[1, 2]).await;
+
+    write(production.node(2), "production").await;
+    write(staging.node(2), "staging").await;
+    for (cluster, foreign) in [(&production, "staging"), (&staging, "production")] {
+        for node in cluster.nodes.values() {
+            assert!(has(node, "common").await);
+            assert!(!has(node, foreign).await);
+        }
     }
 }
 

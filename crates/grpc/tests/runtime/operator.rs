@@ -146,3 +146,10 @@ pub fn small_disk() -> Option<raft_rocks_testkit::disk::Disk> {
     disk.inspect_err(|error| skip("a small disk needs root", error))
         .ok()
 }
+
+/// Returns a command that does not compress, and differs for each seed.
+pub fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut command = vec![0; len];
+    fastrand::Rng::with_seed(seed).fill(&mut command);
+    command
+}

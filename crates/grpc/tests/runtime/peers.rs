@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::{Cluster, new_address, wait_for};
+use crate::logging::OwnLines;
 use crate::steady::{assert_fails, hang, in_time, steady};
 
 /// A caller of node 1, which claims to have moved to a new address.
@@ -165,6 +166,19 @@ async fn call_for_another_cluster_or_receiver_is_refused() {
     assert_is_undisturbed(&cluster).await;
 }
 
+/// Regression: the refusal of another cluster is retryable, so the node did not log it.
+#[tokio::test]
+async fn refused_stream_of_another_cluster_is_logged() {
+    let cluster = steady(1).with_tls().formed().await;
+    let lines = OwnLines::record();
+    let mut foreign = Caller::new(&cluster, Party::Node(2), 2, 2);
+    foreign.cluster = "another".into();
+
+    foreign.send_message().await.unwrap_err();
+
+    lines.wait_for("from a node of another cluster").await;
+}
+
 #[tokio::test]
 async fn certificate_covers_only_the_ids_of_its_number() {
     let cluster = steady(2).with_tls().formed().await;
@@ -237,6 +251,7 @@ async fn oversized_and_malformed_input_is_refused() {
     let cluster = steady(2).with_tls().formed().await;
     let mut caller = Caller::new(&cluster, Party::Node(2), 2, 2);
     let invalid = Code::InvalidArgument;
+    let lines = OwnLines::record();
 
     for (bad, code, reason) in [
         (frame(Vec::new()), invalid, "too short"),
@@ -260,6 +275,8 @@ async fn oversized_and_malformed_input_is_refused() {
             reason,
         );
     }
+    lines.wait_for("refused a stream").await;
+
     for frames in [vec![], vec![caller.message(2, 1, 0)]] {
         assert_status(caller.send(frames).await, invalid, "no sender");
     }

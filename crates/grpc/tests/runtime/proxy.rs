@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::new_address;
@@ -33,6 +34,8 @@ struct State {
     /// The behaviour of each connection so far.
     connections: Vec<Relay>,
     new_connections: Relay,
+    /// The bytes that the proxy has read from all clients.
+    client_bytes: usize,
 }
 
 pub struct Proxy {
@@ -49,6 +52,7 @@ impl Proxy {
             targets: targets.to_vec(),
             connections: Vec::new(),
             new_connections: Relay::Everything,
+            client_bytes: 0,
         }));
 
         let task = tokio::spawn(accept(listener, Arc::clone(&state)));
@@ -74,6 +78,10 @@ impl Proxy {
     pub fn connection_count(&self) -> usize {
         self.state.lock().connections.len()
     }
+
+    pub fn client_bytes(&self) -> usize {
+        self.state.lock().client_bytes
+    }
 }
 
 async fn accept(listener: TcpListener, state: Arc<Mutex<State>>) {
@@ -84,14 +92,11 @@ async fn accept(listener: TcpListener, state: Arc<Mutex<State>>) {
         let relay = locked.new_connections;
         locked.connections.push(relay);
 
-        let state = Arc::clone(&state);
-        tokio::spawn(connect(client, target, move || {
-            state.lock().connections[number]
-        }));
+        tokio::spawn(connect(client, target, Arc::clone(&state), number));
     }
 }
 
-async fn connect(mut client: TcpStream, target: String, relay: impl Fn() -> Relay) {
+async fn connect(mut client: TcpStream, target: String, state: Arc<Mutex<State>>, number: usize) {
     let Ok(mut server) = TcpStream::connect(target).await else {
         return;
     };
@@ -100,6 +105,10 @@ async fn connect(mut client: TcpStream, target: String, relay: impl Fn() -> Rela
 
     let (from_client, to_client) = client.split();
     let (from_server, to_server) = server.split();
+    let from_client =
+        InspectReader::new(from_client, |data| state.lock().client_bytes += data.len());
+
+    let relay = || state.lock().connections[number];
     let responses = || match relay() {
         Relay::Slowly | Relay::OnlyResponses => Relay::Everything,
         other => other,
