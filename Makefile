@@ -166,4 +166,5 @@ setup: ## Installs missing packages (Debian, Ubuntu), or names them
 	@scripts/setup
 	@$(if $(PREBUILT),,scripts/rocksdb-progress $$PPID >/dev/null &)
 
+include apps/ctl/targets.mk
 include apps/server/targets.mk

@@ -368,7 +368,7 @@ fn crates_have_no_forbidden_dependencies() {
 
 /// The server is a test bed. Its folder also has its nemesis and its benchmark.
 #[test]
-fn only_the_tests_of_the_tool_depend_on_the_server() {
+fn nothing_depends_on_the_server() {
     let server = workspace().join("apps/server");
     let is_in_server = |path: &Value| {
         path.as_str()
@@ -386,7 +386,7 @@ fn only_the_tests_of_the_tool_depend_on_the_server() {
         }
     }
 
-    assert_eq!(dependents, [("raft-rocks-ctl", "dev")]);
+    assert_eq!(dependents, []);
 }
 
 /// An error of the engine tells its caller whether anything was written, which only the engine can

@@ -1,5 +1,5 @@
-//! Writes the man pages and shell completions of both programs to a directory. The programs do not
-//! contain them, because only packages need them.
+//! Writes the man pages and shell completions of the tool to a directory. The tool does not contain
+//! them, because only packages need them.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,12 +9,13 @@ use clap_complete::{Shell, generate_to};
 fn main() -> io::Result<()> {
     let dir: OsString = std::env::args_os().nth(1).unwrap_or_else(|| ".".into());
     std::fs::create_dir_all(&dir)?;
-    for mut command in [raft_rocks_server::cli::command(), raft_rocks_ctl::command()] {
-        clap_mangen::generate_to(command.clone(), &dir)?;
-        let name = command.get_name().to_owned();
-        for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
-            generate_to(shell, &mut command, &name, &dir)?;
-        }
+
+    let mut command = raft_rocks_ctl::command();
+    clap_mangen::generate_to(command.clone(), &dir)?;
+
+    let name = command.get_name().to_owned();
+    for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
+        generate_to(shell, &mut command, &name, &dir)?;
     }
     Ok(())
 }

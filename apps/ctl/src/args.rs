@@ -1,5 +1,6 @@
 //! The arguments of the commands for closed stores.
 
+pub mod certs;
 pub mod online;
 
 use std::fs::Permissions;
@@ -60,7 +61,7 @@ impl Common {
 
 #[derive(Args)]
 pub struct Store {
-    /// The store's directory, which contains `db`, or the --dir of a server
+    /// The store's directory, which contains `db`
     #[arg(value_name = "STORE")]
     pub dir: PathBuf,
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use crate::args::certs::CertsArgs;
 use crate::args::online::OnlineCommand;
 use crate::args::{Common, CopyArgs, DumpArgs, RepairArgs, Store};
 use crate::exit;
@@ -32,12 +33,14 @@ pub enum Command {
     Doctor(Store),
     /// Repairs a corrupt store; without --yes only prints the steps
     Repair(RepairArgs),
-    /// Copies a sound store; for a running node use RaftStore::backup or its HTTP /backup
+    /// Copies a sound store; for a running node use RaftStore::backup
     Backup(CopyArgs),
     /// Creates a store from a backup, with a new store id: for a new cluster
     Restore(CopyArgs),
     /// Creates a store from another storage layout and compares the two
     Import(Box<ImportArgs>),
+    /// Creates a certificate, and first the cluster's authority if it does not exist
+    Certs(CertsArgs),
     #[command(flatten)]
     Online(OnlineCommand),
 }

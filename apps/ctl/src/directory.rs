@@ -11,22 +11,19 @@ use anyhow::{Result, bail, ensure};
 use nix::unistd::{Uid, User};
 use raft_rocks::tools::{Contents, classify};
 
-/// Refuses a directory without a store, and changes the `--dir` of a server to the store in it.
+/// Refuses a directory without a store, unless its folder `store` has one, which then replaces it.
 pub fn find_store(dir: &mut PathBuf) -> Result<()> {
     let contents = classify(dir)?;
-    let server_store = dir.join("store");
-    if contents != Contents::Store && matches!(classify(&server_store), Ok(Contents::Store)) {
-        eprintln!(
-            "raft-rocks-ctl: using the server's store {}",
-            server_store.display()
-        );
-        *dir = server_store;
+    let inner_store = dir.join("store");
+    if contents != Contents::Store && matches!(classify(&inner_store), Ok(Contents::Store)) {
+        eprintln!("raft-rocks-ctl: using the store {}", inner_store.display());
+        *dir = inner_store;
         return Ok(());
     }
 
     ensure!(
         contents.has_store(dir)?,
-        "no store in {}; name the directory that contains `db`, or the --dir of a server",
+        "no store in {}; name the directory that contains `db`",
         dir.display()
     );
     Ok(())

@@ -11,13 +11,16 @@
 //!
 //! All are off by default. The checks of a closed store are the same in every build.
 //!
-//! - `cluster` adds the commands for running clusters, and `repair --from`.
+//! - `cluster` adds the commands for running clusters, `certs`, and `repair --from`.
 //! - `raft-engine` adds `import raft-engine`.
 //! - `codecs` lets `import json` read a database with any compression.
 
 #![cfg_attr(
     not(feature = "cluster"),
-    allow(dead_code, reason = "only `online` uses some arguments and exit codes")
+    allow(
+        dead_code,
+        reason = "only `cluster` uses some arguments and exit codes"
+    )
 )]
 
 /// Prints a line to stdout. If the pipe is closed, it returns the error from the calling function,
@@ -30,6 +33,8 @@ macro_rules! outln {
 }
 
 mod args;
+#[cfg_attr(not(feature = "cluster"), path = "certs/absent.rs")]
+mod certs;
 mod cli;
 mod commands;
 mod diagnosis;
@@ -103,6 +108,7 @@ fn run(cli: &mut Cli) -> anyhow::Result<Exit> {
         Command::Backup(args) => commands::copies::backup(common, args),
         Command::Restore(args) => commands::copies::restore(common, args),
         Command::Import(args) => import::run(common, args),
+        Command::Certs(args) => certs::run(common, args),
         Command::Online(command) => online::run(common, command),
     }
 }

@@ -1,4 +1,4 @@
-//! Directories as operators have them: mount points, those of other users, that of a server.
+//! Directories as operators have them: mount points, those of other users, the parent of a store.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod common;
@@ -119,7 +119,7 @@ fn commands_create_no_files_for_another_user() {
 }
 
 #[test]
-fn commands_find_the_store_in_the_directory_of_a_server() {
+fn commands_find_the_store_in_the_folder_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
     let backup = dir.path().join("backup");

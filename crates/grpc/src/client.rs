@@ -76,8 +76,8 @@ impl AdminClient {
 
         // In TLS 1.3, a server refuses a certificate after the client's handshake has ended. The
         // client may then see only a closed connection.
-        let advice =
-            "check the address, and that both sides have certificates of one authority, or none";
+        let advice = "check that the address is the peer port of a node, and that both sides have \
+                      certificates of one authority, or none";
         let error = Error::from_status(address, &status);
         if is_tls_failure(&status) {
             Err(error

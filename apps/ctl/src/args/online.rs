@@ -39,7 +39,7 @@ pub struct TlsArgs {
     #[arg(long, env = "RAFT_ROCKS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
 
-    /// Client certificate (raft-rocks-server certs --client)
+    /// Client certificate (raft-rocks-ctl certs --client)
     #[arg(long, env = "RAFT_ROCKS_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 

@@ -55,7 +55,7 @@ pub async fn confirm_move(common: &Common, target: &Target) -> Result<()> {
 pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
     let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
-    let address = match view.find(&args.address) {
+    let address = match view.find(&args.address)? {
         Some(member) if member.is_voter && args.learner => {
             let id = member.number;
             return Err(Failure::refused(format!(
@@ -88,7 +88,7 @@ pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
 }
 
 fn find_member<'a>(view: &'a View, name: &str) -> Result<&'a Member> {
-    view.find(name).ok_or_else(|| {
+    view.find(name)?.ok_or_else(|| {
         let members = view.member_list();
         Failure::refused(format!("no member {name}; the members are {members}"))
     })

@@ -49,14 +49,28 @@ impl View {
     }
 
     /// Finds a member by its id, or by its address for nodes or clients.
-    pub fn find(&self, name: &str) -> Option<&Member> {
-        let mut members = self.status.members.iter();
+    ///
+    /// # Errors
+    /// Members with different ids have this address, as when each publishes one on loopback.
+    pub fn find(&self, name: &str) -> Result<Option<&Member>> {
         let is_named = |member: &&Member| {
             member.address == name
                 || member.number.to_string() == name
                 || published_address(member, "client").as_str() == Some(name)
         };
-        members.find(is_named)
+
+        let mut named = self.status.members.iter().filter(is_named);
+        let Some(first) = named.next() else {
+            return Ok(None);
+        };
+
+        if named.any(|other| other.number != first.number) {
+            return Err(Failure::refused(format!(
+                "several members have the address {name}; name one of {} by its id",
+                self.member_list()
+            )));
+        }
+        Ok(Some(first))
     }
 
     /// Returns the ids and addresses of all members, separated by commas.

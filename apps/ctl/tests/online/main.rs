@@ -1,4 +1,4 @@
-//! The commands for running clusters: their output and exit codes.
+//! The commands for running clusters, and `certs`: their output and exit codes.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -6,9 +6,14 @@
     reason = "tests may panic"
 )]
 
+mod certs;
+mod cluster;
+#[path = "../common/mod.rs"]
 mod common;
+mod machines;
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -17,16 +22,14 @@ use nix::unistd::Pid;
 use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Consistency, Party, Tls};
-use raft_rocks_server::instance::Instance;
-use raft_rocks_server::kv::{Operation, encode};
-use raft_rocks_server::settings::config::{Backend, Settings};
-use raft_rocks_server::testing::{Cluster, change_value};
+use raft_rocks_grpc::{Consistency, Options, Party};
 use raft_rocks_testkit::{DEADLINE, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use cluster::{Cluster, new_address};
 use common::{FAILED, LOST, Output, ctl_once};
+use machines::{InMemory, change_row};
 
 const REFUSED: i32 = 7;
 const UNREACHABLE: i32 = 6;
@@ -109,30 +112,20 @@ async fn status_of_any_node_covers_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_members_with_another_state() {
     let mut cluster = Cluster::of(2).await;
-    let append = encode(&[Operation::Append {
-        key: "colour".into(),
-        value: "blue".into(),
-    }]);
-
-    let second = cluster.nodes[&2].node();
-    second.propose(append.clone()).await.unwrap();
+    let second = &cluster.nodes[&2];
+    second.propose("blue").await.unwrap();
     second
         .query(Consistency::Linearizable, |_, _| ())
         .await
         .unwrap();
 
-    let dir = cluster.settings(2).config.dir;
     cluster.kill(2).await;
-    change_value(&dir, "colour");
+    change_row(&cluster.dir(2));
     cluster.start(2).await;
 
     until("the difference", || async {
         let leader = cluster.leader().await;
-        cluster.nodes[&leader]
-            .node()
-            .propose(append.clone())
-            .await
-            .ok()?;
+        cluster.nodes[&leader].propose("blue").await.ok()?;
 
         let output = ask(&cluster, leader, &["status", "--json"]).await;
         let differing = &output.json()["node"]["differing_members"];
@@ -143,33 +136,26 @@ async fn status_names_members_with_another_state() {
 }
 
 /// Starts a node that waits for the operator's `command`, which succeeds only once.
-async fn start_by_command(settings: Settings, command: &str) -> Instance {
-    let address = settings.config.peer_listen.clone();
-    let starting = tokio::spawn(Instance::start(settings));
+async fn start_by_command(cluster: &mut Cluster, number: u64, options: Options, command: &str) {
+    let address = cluster.peer_address(number);
+    cluster.start_with(number, options).await;
 
-    let status = until("the waiting node listens", || async {
-        let output = ask_at(&address, &["status"]).await;
-        (output.code != UNREACHABLE).then_some(output)
-    })
-    .await;
+    let status = ask_at(&address, &["status"]).await;
     assert_eq!(status.code, REFUSED, "{status}");
     assert!(status.stderr.contains(command), "{status}");
 
     assert_success(&ask_at(&address, &[command]).await);
     let again = ask_at(&address, &[command]).await;
     assert_eq!(again.code, REFUSED, "{again}");
-    starting.await.unwrap().unwrap()
+    cluster.until_running(number).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_creates_cluster_once() {
-    let mut cluster = Cluster::default();
-    let mut settings = cluster.settings(1);
-    settings.config.join = vec![settings.config.peer_listen.clone()];
+    let mut cluster = Cluster::new();
+    let options = cluster.options(1).seeds([cluster.peer_address(1)]);
 
-    cluster
-        .nodes
-        .insert(1, start_by_command(settings, "init").await);
+    start_by_command(&mut cluster, 1, options, "init").await;
     assert_eq!(cluster.leader().await, 1);
     cluster.shutdown().await;
 }
@@ -195,12 +181,10 @@ async fn ready_waits_for_a_restart_and_names_a_lost_majority() {
 async fn confirm_move_lets_node_run_at_new_address() {
     let mut cluster = Cluster::of(2).await;
     cluster.kill(2).await;
-    let mut settings = cluster.settings(2);
-    settings.config.peer_listen = raft_rocks_testkit::free_address().unwrap().to_string();
+    cluster.addresses.insert(2, new_address());
+    let options = cluster.options(2).seeds([cluster.peer_address(1)]);
 
-    cluster
-        .nodes
-        .insert(2, start_by_command(settings, "confirm-move").await);
+    start_by_command(&mut cluster, 2, options, "confirm-move").await;
     assert_success(&ask(&cluster, 1, &["transfer", "2"]).await);
     cluster.shutdown().await;
 }
@@ -209,17 +193,13 @@ async fn confirm_move_lets_node_run_at_new_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_refuses_entries_of_other_cluster() {
     let other = Cluster::of(1).await;
-    let mut cluster = Cluster::default();
-    // With its data in the store, the node would not need an applied entry.
-    cluster.configure = Box::new(|settings| settings.config.backend = Backend::Memory);
-    cluster.start_all(1).await;
-    for instance in [&other.nodes[&1], &cluster.nodes[&1]] {
-        instance.node().propose(encode(&[])).await.unwrap();
-    }
+    let mut cluster = Cluster::<InMemory>::new().formed(1).await;
+    other.nodes[&1].propose("blue").await.unwrap();
+    cluster.nodes[&1].propose("blue").await.unwrap();
 
-    let last = cluster.nodes[&1].node().status().raft.unwrap().last_index;
+    let last = cluster.nodes[&1].status().raft.unwrap().last_index;
     cluster.kill(1).await;
-    let store = cluster.nodes.dir(1).join("store");
+    let store = cluster.dir(1);
     raft_rocks_testkit::tamper(&store, |db| db.delete(keys::entry(0, last)).unwrap());
 
     let output = ctl_once([
@@ -296,13 +276,39 @@ async fn transfer_and_remove_wait_for_effect() {
     cluster.shutdown().await;
 }
 
+/// Both members publish loopback for their clients, as they may on different machines.
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_client_address_does_not_identify_member() {
+    const SHARED: &str = "127.0.0.1:7481";
+
+    let cluster = Cluster::of(2).await;
+    let published = serde_json::json!({ "client": SHARED }).to_string();
+    for node in cluster.nodes.values() {
+        node.set_metadata(published.as_str()).unwrap();
+    }
+    until("the shared address", || async {
+        let output = ask(&cluster, 1, &["members"]).await;
+        (output.stdout.matches(SHARED).count() == 2).then_some(())
+    })
+    .await;
+
+    for command in ["remove", "transfer", "add"] {
+        let output = ask(&cluster, 1, &[command, SHARED]).await;
+        assert_eq!(output.code, REFUSED, "{output}");
+        assert!(output.stderr.contains("several members"), "{output}");
+    }
+
+    assert_eq!(cluster.nodes[&1].status().voters(), [1, 2]);
+    cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_waits_for_creation() {
     let cluster = Cluster::of(1).await;
     cluster.leader().await;
-    let node = cluster.nodes[&1].node();
+    let node = &cluster.nodes[&1];
     for _ in 0..20 {
-        node.propose(encode(&[])).await.unwrap();
+        node.propose("blue").await.unwrap();
     }
     let applied = node.status().raft.unwrap().applied_index;
     let output = ask(&cluster, 1, &["snapshot", "--json"]).await;
@@ -319,17 +325,31 @@ async fn snapshot_waits_for_creation() {
     cluster.shutdown().await;
 }
 
+/// Opens a port that answers like a Redis server, and returns its address.
+fn start_redis_port() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.write_all(b"-ERR unknown command 'PRI'\r\n");
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    address
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_refuse_wrong_address_or_options() {
     let cluster = Cluster::of(1).await;
-    let free = raft_rocks_testkit::free_address().unwrap().to_string();
+    let free = new_address();
     let output = ask_at(&free, &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert_eq!(output.stdout, "");
 
-    let clients = cluster.client_address(1);
-    let output = ask_at(&clients, &["status"]).await;
+    let output = ask_at(&start_redis_port(), &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
+    assert!(output.stderr.contains("peer port"), "{output}");
 
     for args in [
         &["status", "--timeout", "0"][..],
@@ -346,7 +366,7 @@ async fn commands_refuse_wrong_address_or_options() {
     cluster.shutdown().await;
 }
 
-/// The files that `raft-rocks-server certs` writes.
+/// The files of the flags `--tls-ca`, `--tls-cert` and `--tls-key`.
 struct Files(TempDir);
 
 impl Files {
@@ -381,14 +401,7 @@ async fn commands_require_certificate_of_cluster() {
         Files::of(&impostor, &impostor, Party::Client),
     ];
 
-    let mut cluster = Cluster::default();
-    cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.take().unwrap());
-        let pem = authority.issue(party).unwrap();
-        let ca = &authority.pem().certificate;
-        settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
-    });
-    cluster.start_all(2).await;
+    let cluster: Cluster = Cluster::new().with_tls(&authority).formed(2).await;
 
     let ask_as = async |files: &Files, args: &[&str]| {
         let flags = files.flags();
@@ -422,20 +435,12 @@ async fn repair_copies_entries_from_node_without_leader() {
     let client = Files::of(&authority, &authority, Party::Client);
     let stranger = Files::of(&impostor, &authority, Party::Client);
 
-    let mut cluster = Cluster::default();
-    cluster.configure = Box::new(move |settings| {
-        // With its data in the store, the node would not need an applied entry.
-        settings.config.backend = Backend::Memory;
-        let party = Party::Node(settings.config.id.unwrap());
-        let pem = authority.issue(party).unwrap();
-        let ca = &authority.pem().certificate;
-        settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
-    });
-    cluster.start_all(2).await;
+    let cluster = Cluster::<InMemory>::new().with_tls(&authority);
+    let mut cluster = cluster.formed(2).await;
 
     let node = cluster.peer_address(2);
-    let store = cluster.settings(1).config.dir.join("store");
-    let status = cluster.nodes[&1].node().status().raft.unwrap();
+    let store = cluster.dir(1);
+    let status = cluster.nodes[&1].status().raft.unwrap();
     let last = status.last_index;
     cluster.kill(1).await;
     let editor = Locked::take(&store).unwrap().edit(None).unwrap();
@@ -522,10 +527,7 @@ async fn watch_prints_changes_until_interrupted() {
     cluster.start(3).await;
     let joined = |value: &Value| value["event"] == "member" && value["id"] == 3;
     watching.sees("the new member", joined).await;
-    until("node 3 is a voter", || async {
-        cluster.is_voter(3).await.then_some(())
-    })
-    .await;
+    cluster.until_voter(3).await;
 
     // The watched node leaves; `watch` switches to another one.
     let output = ask(&cluster, follower, &["remove", &leader.to_string()]).await;
@@ -538,7 +540,7 @@ async fn watch_prints_changes_until_interrupted() {
     cluster.kill(3).await;
     for _ in 0..3 {
         // Without a quorum the command is appended but not committed.
-        let proposed = cluster.nodes[&follower].node().propose(encode(&[]));
+        let proposed = cluster.nodes[&follower].propose("blue");
         let _ = tokio::time::timeout(Duration::from_millis(200), proposed).await;
     }
     watching.sees("a lag", lag).await;
@@ -555,18 +557,11 @@ async fn add_invites_waiting_node() {
     let authority = Authority::new("blue").unwrap();
     let client = Files::of(&authority, &authority, Party::Client);
 
-    let mut cluster = Cluster::default();
-    cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.take().unwrap());
-        let pem = authority.issue(party).unwrap();
-        let ca = &authority.pem().certificate;
-        settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
-    });
-    cluster.start_all(1).await;
+    let mut cluster: Cluster = Cluster::new().with_tls(&authority).formed(1).await;
 
-    let settings = cluster.settings_of_newcomer(2);
-    let address = settings.config.peer_listen.clone();
-    let waiting = tokio::spawn(Instance::start(settings));
+    // Without seeds, the node waits for an invitation.
+    cluster.start_with(2, cluster.options(2)).await;
+    let address = cluster.peer_address(2);
     let flags = client.flags();
 
     let ask_as = async |node: &str, args: &[&str]| {
@@ -575,11 +570,7 @@ async fn add_invites_waiting_node() {
         ask_at(node, &args).await
     };
 
-    let output = until("the waiting node listens", || async {
-        let output = ask_as(&address, &["status"]).await;
-        (output.code != UNREACHABLE).then_some(output)
-    })
-    .await;
+    let output = ask_as(&address, &["status"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
 
     let first = cluster.peer_address(1);
@@ -591,14 +582,11 @@ async fn add_invites_waiting_node() {
         (json["id"].as_u64(), json["voter"].as_bool()),
         (Some(2), Some(false))
     );
-    cluster.nodes.insert(2, waiting.await.unwrap().unwrap());
-    assert!(!cluster.is_voter(2).await);
+    cluster.until_running(2).await;
+    assert!(!cluster.is_voter(2));
 
     let output = ask_as(&first, &["add", "2"]).await;
     assert_success(&output);
-    until("node 2 is a voter", || async {
-        cluster.is_voter(2).await.then_some(())
-    })
-    .await;
+    cluster.until_voter(2).await;
     cluster.shutdown().await;
 }
