@@ -49,6 +49,8 @@
 //!
 //! - `protobuf-codec` (default) or `prost-codec`: the codec of `raft`, as in `raft-rocks`.
 //! - `certs`: creates a private authority and certificates.
+//! - `metrics`: each node reports to the recorder of the crate `metrics`. Install the recorder
+//!   before [`Node::start`]. The chapter "Metrics" of the book lists the metrics and their alerts.
 //! - `internal`: hidden items for the other crates of this project. They can change in any release.
 
 mod calls;
@@ -60,6 +62,8 @@ mod generated;
 mod lifecycle;
 mod mailbox;
 mod members;
+#[cfg(feature = "metrics")]
+mod metrics;
 #[cfg(feature = "internal")]
 mod missing_entries;
 mod net;

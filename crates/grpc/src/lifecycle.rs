@@ -49,7 +49,8 @@ impl Lifecycle {
         let is_port_new = Address::parse(&options.address)?.port == 0;
         let listener = bind(&mut options).await?;
 
-        let opening = spawn_blocking(move || Worker::open(&dir, machine, options));
+        let store_dir = dir.clone();
+        let opening = spawn_blocking(move || Worker::open(&store_dir, machine, options));
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
         if is_port_new {
@@ -62,7 +63,7 @@ impl Lifecycle {
         let (announcer, exit_result) = watch::channel(None);
         tokio::spawn(async move {
             let _stop = stop;
-            announcer.send(Some(run(worker, listener).await))
+            announcer.send(Some(run(worker, listener, dir).await))
         });
         Ok(Lifecycle { node, exit_result })
     }
@@ -81,7 +82,15 @@ impl Lifecycle {
 }
 
 /// Runs all parts of a node until it has stopped, and returns the cause.
-async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Result<()> {
+async fn run(
+    worker: Worker<impl Machine>,
+    listener: Option<TcpListener>,
+    #[cfg_attr(
+        not(feature = "metrics"),
+        expect(unused_variables, reason = "only the metrics measure the directory")
+    )]
+    dir: PathBuf,
+) -> Result<()> {
     let shared = Arc::clone(&worker.shared);
 
     let thread = spawn_blocking(|| worker.run());
@@ -112,7 +121,14 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
             .await;
         }
     };
-    let (close_result, ..) = tokio::join!(thread, background, certificates, port);
+    let gauges = async {
+        #[cfg(feature = "metrics")]
+        shared
+            .stopping
+            .run_until_cancelled(crate::metrics::run(&shared, dir))
+            .await;
+    };
+    let (close_result, ..) = tokio::join!(thread, background, certificates, port, gauges);
     shared.close_leader_channel();
 
     // The cause of the stop takes precedence over a failure to close the store.

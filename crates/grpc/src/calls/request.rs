@@ -80,14 +80,30 @@ impl Call {
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<Vec<u8>> {
         let action = self.proposal(command)?;
-        self.retry(Effect::AtMostOnce, || self.on_leader(action.clone()))
-            .await
+
+        #[cfg(feature = "metrics")]
+        let started = Instant::now();
+        let result = self
+            .retry(Effect::AtMostOnce, || self.on_leader(action.clone()))
+            .await;
+
+        #[cfg(feature = "metrics")]
+        crate::metrics::record_proposal(&self.shared, started.elapsed(), &result);
+        result
     }
 
     pub(crate) async fn propose_or_redirect(&self, command: Bytes) -> Result<Vec<u8>> {
         let action = self.proposal(command)?;
-        self.retry(Effect::AtMostOnce, || self.if_leading(action.clone()))
-            .await
+
+        #[cfg(feature = "metrics")]
+        let started = Instant::now();
+        let result = self
+            .retry(Effect::AtMostOnce, || self.if_leading(action.clone()))
+            .await;
+
+        #[cfg(feature = "metrics")]
+        crate::metrics::record_proposal(&self.shared, started.elapsed(), &result);
+        result
     }
 
     /// Wraps a command in an action, unless it is empty or too large. The size is checked here,
