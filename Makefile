@@ -47,7 +47,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench server-bench microbench package server-manual,$(MAKECMDGOALS)),)
+ifneq ($(filter bench server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
@@ -121,7 +121,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
 	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- $(SKIP_BRIEF) nodes_survive limits::
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(ENGINE) -- --test
-	@apps/server/scripts/test-alerts
+	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --features tools,metrics,openraft-0-10,raft-rocks/docs $(LOCKED)
 	@$(STAGE) "contents of packages" scripts/check-packages

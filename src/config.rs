@@ -400,7 +400,7 @@ pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
 
 /// The default size of the memtables if the store has only logs. RocksDB never merges their SST
 /// files, so frequent flushes cause no additional compactions.
-pub const LOG_MEMTABLE_BYTES: usize = 16 << 20;
+const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
 const MEMTABLE_BYTES_MIN: usize = 64 << 10;

@@ -271,7 +271,7 @@ pub mod entry_codec {
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY};
+    pub use crate::config::STATE_COLUMN_FAMILY;
     pub use crate::error::{CorruptionKind, ForeignKind, PoisonCause, Reason, RocksOp};
     #[cfg(feature = "tools")]
     pub use crate::format::record;

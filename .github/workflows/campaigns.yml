@@ -22,8 +22,7 @@ jobs:
           - make openraftcrash CRASH_ROUNDS=1000
           - make models
           - make nemesis NEMESIS="--minutes 45"
-          - make server-corruption
-          - make server-nemesis
+          - make ctl-campaigns
           - make powercuts
           - make soak
           - make soak SOAK=--only-logs

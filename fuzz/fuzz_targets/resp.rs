@@ -1,68 +1,46 @@
 //! The Redis protocol: requests do not depend on how their bytes arrive.
 //!
-//! The first byte selects the client and the size of the pieces; the others are sent.
+//! The first byte selects the size of the pieces; the others are sent.
 #![no_main]
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use raft_rocks_server::resp::{FramingError, Input, Limits, Received, is_command};
+use raft_rocks_server::resp::{Decoder, ProtocolError, REQUEST_BYTES_MAX, is_command};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((first, sent)) = bytes.split_first() else {
         return;
     };
-    let limits = match first & 1 {
-        0 => &Limits::UNAUTHENTICATED,
-        _ => &Limits::AUTHENTICATED,
-    };
 
     let piece = usize::from(first >> 1).max(1);
-    let whole = requests([sent].into_iter(), limits);
-    assert_eq!(whole, requests(sent.chunks(piece), limits));
+    let whole = requests([sent].into_iter());
+    assert_eq!(whole, requests(sent.chunks(piece)));
 
     let (decoded, _error) = whole;
     for words in decoded {
-        check_words(words, limits);
+        assert!(words.iter().map(Bytes::len).sum::<usize>() <= REQUEST_BYTES_MAX);
+        // No words make the parser of commands panic.
+        is_command(&words);
     }
 });
 
 /// Returns the decoded requests, and the error that ended them.
 fn requests<'a>(
     pieces: impl Iterator<Item = &'a [u8]>,
-    limits: &Limits,
-) -> (Vec<Option<Vec<Bytes>>>, Option<FramingError>) {
-    let mut input = Input::default();
+) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
+    let mut decoder = Decoder::default();
+    let mut input = BytesMut::new();
     let mut found = Vec::new();
+
     for piece in pieces {
-        input.bytes.extend_from_slice(piece);
+        input.extend_from_slice(piece);
         loop {
-            match input.next(limits) {
-                Ok(Received::Request(words)) => found.push(Some(words)),
-                Ok(Received::Unbalanced | Received::Skipped(_)) => found.push(None),
-                Ok(Received::Part { needed }) => {
-                    check_needed(needed, input.bytes.len(), limits);
-                    break;
-                }
-                Err(broken) => return (found, Some(broken)),
+            match decoder.next(&mut input) {
+                Ok(Some(words)) => found.push(words),
+                Ok(None) => break,
+                Err(error) => return (found, Some(error)),
             }
         }
     }
     (found, None)
-}
-
-/// The reader must ask for more bytes than it has, but not for more than a request can have.
-fn check_needed(needed: usize, buffered: usize, limits: &Limits) {
-    assert!(needed > buffered);
-    let most = limits.request_bytes.max(limits.inline_bytes);
-    assert!(needed <= most + 64, "{needed} of {most}");
-}
-
-fn check_words(words: Option<Vec<Bytes>>, limits: &Limits) {
-    let Some(words) = words else { return };
-    let bytes: usize = words.iter().map(Bytes::len).sum();
-    assert!(bytes <= limits.request_bytes.max(limits.inline_bytes));
-    // Every request gets a reply.
-    if !words.is_empty() {
-        is_command(words);
-    }
 }

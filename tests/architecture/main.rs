@@ -30,8 +30,7 @@ const RUNTIME_LEVELS: &str = "generated status error output net certs members op
     metrics calls worker service client missing_entries lifecycle node";
 
 /// The modules of the server, from the lowest to the highest.
-const SERVER_LEVELS: &str = "hex kv settings marker status telemetry service resp http scrub start \
-    instance disk_stall certs cli testing";
+const SERVER_LEVELS: &str = "kv config members service port resp http instance cli testing";
 
 /// The paths that only some files of the engine may name: (path prefix, these files, reason).
 const RESERVED: [(&str, &[&str], &str); 2] = [
@@ -97,9 +96,8 @@ const FORBIDDEN: [(&str, &[&str], &str); 2] = [
 const SHIPPED: [&str; 2] = ["apps", "crates"];
 
 /// The folders of the test equipment.
-const EQUIPMENT: [&str; 5] = [
+const EQUIPMENT: [&str; 4] = [
     "apps/server/bench",
-    "apps/server/nemesis",
     "benches",
     "crates/conformance",
     "testing",
@@ -366,7 +364,7 @@ fn crates_have_no_forbidden_dependencies() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
-/// The server is a test bed. Its folder also has its nemesis and its benchmark.
+/// The server is an example. Its folder also has its benchmark.
 #[test]
 fn nothing_depends_on_the_server() {
     let server = workspace().join("apps/server");
@@ -387,6 +385,19 @@ fn nothing_depends_on_the_server() {
     }
 
     assert_eq!(dependents, []);
+}
+
+/// The builds of the workspace enable hidden items for other crates, so the compiler would not notice.
+#[test]
+fn server_uses_no_hidden_module() {
+    let root = workspace().join("apps/server/src/lib.rs");
+
+    for module in Modules::read(&root, &text_of).iter() {
+        let file = &module.file;
+        let text = text_of(file);
+        let is_public = !text.contains("::internal") && !text.contains("::tools");
+        assert!(is_public, "{} uses hidden items", file.display());
+    }
 }
 
 /// An error of the engine tells its caller whether anything was written, which only the engine can

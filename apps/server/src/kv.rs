@@ -1,42 +1,169 @@
-//! The replicated key-value state machine: Redis strings that can expire.
+//! The state machine: a map from strings to strings, in one column family of the node's store.
 //!
-//! - [`Operation`], [`OperationResult`], [`encode`]: commands and their results.
-//! - [`Machine`]: applies them, to rows in the store or in memory.
-//! - [`Reader`]: reads the state between two commands.
-//!
-//! Time is part of the state: the leader stamps each command with its clock, and the machine's time
-//! is the latest stamp it has applied. A key has expired when its expiry is not later than that. No
-//! node reads its own clock to apply a command, so all nodes agree on which keys exist.
+//! A command is a list of [writes](Write), so that a pipeline needs only one log entry. Its output
+//! has an [outcome](Outcome) for each of them. The runtime stores the rows together with the applied
+//! index, and makes the snapshots.
 
-mod clock;
-mod command;
-mod edit;
-mod entry;
-mod machine;
-mod memory;
-mod reader;
-mod result;
-mod rocks;
-mod rows;
-mod snapshot;
-mod state;
-mod transaction;
-mod view;
-mod watch;
+use bytes::Bytes;
+use raft_rocks::node::{Context, MachineResult, RowMachine};
+use raft_rocks_grpc::Output;
+use serde::{Deserialize, Serialize};
 
-pub use clock::{ClusterClock, now};
-pub use command::{
-    CommandError, Condition, ExpireIf, Expiry, OnlyIf, Operation, decode_results, encode,
-    encode_transaction,
-};
-pub(crate) use edit::parse_decimal;
-pub use entry::{Entry, InvalidVersion, VALUE_BYTES_MAX, Version};
-pub use machine::Machine;
-pub(crate) use reader::DueKeys;
-pub use reader::{Keys, Reader};
-pub use result::OperationResult;
-pub use rows::FAMILY;
-pub use state::NextPurge;
-pub(crate) use transaction::RESULT_BYTES_MAX;
-pub use view::View;
-pub use watch::{Watch, WatchedKey};
+/// The column family whose rows are the keys and values of the clients.
+pub const FAMILY: &str = "strings";
+
+pub const KEY_BYTES_MAX: usize = 4 << 10;
+pub const VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// A change of the map. The log stores a variant by its position, so add new ones at the end.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Write {
+    Set { key: Bytes, value: Bytes },
+    Delete { keys: Vec<Bytes> },
+    Increment { key: Bytes, by: i64 },
+}
+
+/// The result of a write. A refusal is an outcome too, because an error of `apply` stops the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Stored,
+    /// The number of keys that existed.
+    Deleted(u64),
+    /// The new value.
+    Incremented(i64),
+    /// The value is no integer, and is unchanged.
+    NoInteger,
+    /// The sum needs more than 64 bits, and the value is unchanged.
+    Overflow,
+}
+
+/// A key or a value exceeds its limit.
+#[derive(Debug, thiserror::Error)]
+#[error("a key has at most {KEY_BYTES_MAX} bytes, and a value at most {VALUE_BYTES_MAX}")]
+pub struct TooLarge;
+
+impl Write {
+    pub fn check_size(&self) -> Result<(), TooLarge> {
+        let fits = match self {
+            Write::Set { key, value } => {
+                key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX
+            }
+            Write::Increment { key, .. } => key.len() <= KEY_BYTES_MAX,
+            Write::Delete { .. } => true,
+        };
+
+        if fits { Ok(()) } else { Err(TooLarge) }
+    }
+}
+
+/// Returns the command for `writes`.
+pub fn encode(writes: &[Write]) -> Vec<u8> {
+    // Only a sequence of unknown length can fail, and the runtime refuses an empty command.
+    postcard::to_stdvec(writes).unwrap_or_default()
+}
+
+fn decode(command: &[u8]) -> Result<Vec<Write>, String> {
+    postcard::from_bytes(command)
+        .map_err(|error| format!("the command is malformed, or from a later version: {error}"))
+}
+
+/// Lets the leader refuse a command that would stop every node, such as arbitrary bytes from the
+/// runtime's service for administration.
+pub fn check_command(command: Vec<u8>) -> Result<Vec<u8>, String> {
+    decode(&command)?;
+    Ok(command)
+}
+
+/// Parses a decimal integer in its shortest form. Like Redis, it refuses `+1` and `01`.
+pub fn parse_integer(digits: &[u8]) -> Option<i64> {
+    let number: i64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    (number.to_string().as_bytes() == digits).then_some(number)
+}
+
+/// The outcomes of a command, which a leader sends to the node that has forwarded it.
+pub struct Outcomes(pub Vec<Outcome>);
+
+impl Output for Outcomes {
+    fn into_bytes(self) -> Vec<u8> {
+        postcard::to_stdvec(&self.0).unwrap_or_default()
+    }
+
+    fn from_bytes(bytes: Vec<u8>) -> MachineResult<Self> {
+        Ok(Outcomes(postcard::from_bytes(&bytes)?))
+    }
+}
+
+/// The state machine. It has no fields, because its whole state is in its rows.
+pub struct Strings;
+
+impl RowMachine for Strings {
+    type Output = Outcomes;
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Outcomes> {
+        let mut outcomes = Vec::new();
+        for write in decode(command)? {
+            outcomes.push(match write {
+                Write::Set { key, value } => {
+                    context.put(FAMILY, key, value);
+                    Outcome::Stored
+                }
+                Write::Delete { keys } => delete(context, keys)?,
+                Write::Increment { key, by } => increment(context, key, by)?,
+            });
+        }
+        Ok(Outcomes(outcomes))
+    }
+}
+
+fn delete(context: &mut Context<'_>, keys: Vec<Bytes>) -> MachineResult<Outcome> {
+    let mut count = 0;
+    for key in keys {
+        if context.get(FAMILY, &key)?.is_some() {
+            context.delete(FAMILY, key);
+            count += 1;
+        }
+    }
+    Ok(Outcome::Deleted(count))
+}
+
+fn increment(context: &mut Context<'_>, key: Bytes, by: i64) -> MachineResult<Outcome> {
+    let current = match context.get(FAMILY, &key)? {
+        Some(value) => parse_integer(&value),
+        None => Some(0),
+    };
+    let Some(current) = current else {
+        return Ok(Outcome::NoInteger);
+    };
+    let Some(sum) = current.checked_add(by) else {
+        return Ok(Outcome::Overflow);
+    };
+
+    context.put(FAMILY, key, sum.to_string());
+    Ok(Outcome::Incremented(sum))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The logs of existing clusters contain these bytes.
+    #[test]
+    fn encoding_of_commands_is_stable() {
+        let key = || Bytes::from("k");
+        let value = Bytes::from("v");
+        let writes = [
+            Write::Set { key: key(), value },
+            Write::Delete { keys: vec![key()] },
+            Write::Increment { key: key(), by: -1 },
+        ];
+
+        assert_eq!(
+            encode(&writes),
+            b"\x03\0\x01k\x01v\x01\x01\x01k\x02\x01k\x01"
+        );
+    }
+}

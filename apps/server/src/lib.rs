@@ -1,31 +1,24 @@
-//! A replicated key-value server with the Redis protocol, based on raft-rocks.
+//! A replicated key-value server with the Redis protocol and HTTP, as an example of a complete
+//! service on the public API of `raft-rocks-grpc`. It is not meant to replace Redis or etcd.
 //!
-//! The server is a test bed, which runs the engine and its runtime in real clusters under faults. It
-//! is not meant to replace Redis or etcd in production, and this library has no stable API.
+//! Read the modules in this order. Each uses only those before it.
 //!
-//! Each module uses only those before it:
-//!
-//! - [`kv`]: the state machine. [`settings`]: options, tokens and certificates for clients.
-//! - [`status`]: the members and indexes. [`telemetry`]: counters and latency histograms.
-//! - [`service`]: data requests, administration and removal of expired keys, for both protocols.
-//! - [`resp`]: the Redis protocol. [`http`]: the HTTP API, status page and metrics.
-//! - [`instance`]: a running node with its servers and background tasks.
-//! - [`cli`], [`certs`]: the program.
+//! - `kv`: the state machine.
+//! - `config`: the flags, and the runtime's options that follow from them.
+//! - `members`, `service`: the requests that both protocols share.
+//! - `port`: the listeners for clients.
+//! - [`resp`], `http`: the two protocols.
+//! - `instance`: the life of a node, from its start to its stop.
+//! - [`cli`]: the program.
 
-pub mod certs;
 pub mod cli;
-mod disk_stall;
-mod hex;
-pub mod http;
-pub mod instance;
-pub mod kv;
-mod marker;
+mod config;
+mod http;
+mod instance;
+mod kv;
+mod members;
+mod port;
 pub mod resp;
-mod scrub;
-pub mod service;
-pub mod settings;
-mod start;
-pub mod status;
-pub mod telemetry;
+mod service;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -1,36 +1,34 @@
-//! The Redis protocol, versions 2 and 3.
+//! The Redis protocol (RESP), in the versions 2 and 3.
 //!
-//! - [`Server`]: accepts connections.
-//! - `framing`, `request`: parse requests within limits, before anything is allocated.
-//! - `table`, `parsers`: all commands, and how their arguments are parsed. `access`: the rights
-//!   that they need.
-//! - `data`, `control`, `cluster`, `transaction`: execute commands.
-//!
-//! Only a broken framing closes a connection; all other errors are error replies.
+//! The [`Decoder`] turns bytes into requests, and `command` turns these into commands. `connection`
+//! executes them in order, and sends the replies.
 
-mod access;
-mod budget;
-mod clients;
-mod cluster;
+mod admin;
 mod command;
 mod connection;
-mod control;
-mod cursors;
-mod data;
-mod framing;
 mod glob;
-mod parsers;
-mod reference;
+mod read;
 mod reply;
 mod request;
-mod server;
-mod session;
-mod table;
-mod transaction;
 
-pub use data::LEADER_UNKNOWN;
-pub use framing::{FramingError, Limits, TooLarge};
-pub use request::{Input, Received};
-pub use server::Server;
-pub use session::ClientContext;
-pub use table::is_command;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+pub use self::command::is_command;
+use self::connection::Connection;
+pub use self::request::{Decoder, ProtocolError, REQUEST_BYTES_MAX};
+use crate::port::{self, Limit};
+use crate::service::Service;
+
+const LIMIT: Limit = Limit {
+    connections: 512,
+    refusal: "-ERR max number of clients reached\r\n",
+};
+
+/// Serves Redis clients until `stop`.
+pub(crate) async fn serve(listener: TcpListener, service: Arc<Service>, stop: CancellationToken) {
+    let serve_one = |stream| Connection::new(stream, Arc::clone(&service), stop.clone()).run();
+    port::serve(listener, LIMIT, &stop, serve_one).await;
+}

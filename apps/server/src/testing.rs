@@ -1,192 +1,125 @@
-//! Clusters in one process and in several, for tests of this crate and of its clients.
+//! Nodes in real processes, for the tests and the benchmark. Each call panics if a node misbehaves.
+#![expect(clippy::expect_used, reason = "for tests, which may panic")]
 
-mod nodes;
 mod process;
-mod servers;
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
 
-use raft_rocks::{RaftMachineStorage, StoreOptions};
-pub use raft_rocks_testkit::free_address;
-use raft_rocks_testkit::{small_files, until};
-use tracing_subscriber::filter::LevelFilter;
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
-pub use self::nodes::Nodes;
 pub use self::process::{Process, Signal, command};
-pub use self::servers::{Server, Servers, admin_client, until_response};
-use crate::instance::Instance;
-use crate::kv::FAMILY;
-use crate::settings::config::{Config, Durability, Settings};
-use crate::status::NodeStatus;
 
-/// Nodes with their own directories, by id. Every method panics when a node fails.
-pub struct Cluster {
-    /// The running nodes.
-    pub nodes: Nodes,
-    /// Addresses for clients and for nodes, which a restarted node keeps.
-    addresses: BTreeMap<u64, (String, String)>,
-    /// Changes the settings of each node before it starts.
-    pub configure: Box<dyn Fn(&mut Settings)>,
+/// Returns an address on loopback that no other test uses.
+pub fn free_address() -> String {
+    let address = raft_rocks_testkit::free_address();
+    address.expect("a free port").to_string()
 }
 
-impl Default for Cluster {
-    /// Creates a cluster without nodes.
-    fn default() -> Self {
-        let log = tracing_subscriber::fmt().with_test_writer();
-        // This fails if another test has already installed a subscriber.
-        let _ = log.with_max_level(LevelFilter::WARN).try_init();
-        Cluster {
-            nodes: Nodes::default(),
-            addresses: BTreeMap::new(),
-            configure: Box::new(|_| {}),
-        }
-    }
+/// A node, whose directory and addresses outlast its process.
+pub struct Server {
+    /// The latest process.
+    pub process: Process,
+    /// The data directory. The log of the process is next to it.
+    pub dir: PathBuf,
+    /// The address for Redis clients.
+    pub redis: String,
+    /// The address for other nodes.
+    pub peer: String,
+    /// The address for HTTP clients.
+    pub http: String,
+    program: PathBuf,
+    flags: Vec<String>,
 }
 
-#[expect(
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::missing_panics_doc,
-    reason = "for tests, which may panic"
-)]
-impl Cluster {
-    /// Creates a cluster of the voters 1 to `count`.
-    pub async fn of(count: u64) -> Self {
-        let mut cluster = Cluster::default();
-        cluster.start_all(count).await;
-        cluster
+impl Server {
+    /// Starts a node on free ports, and waits until it listens. Spaces separate the `flags`.
+    pub fn start(program: &Path, dir: &Path, flags: &str) -> Server {
+        let [redis, peer, http] = [(); 3].map(|()| free_address());
+        let flags = format!("--listen {redis} --peer-listen {peer} --http-listen {http} {flags}");
+        let flags = Vec::from_iter(flags.split_whitespace().map(str::to_owned));
+
+        let mut server = Server {
+            process: spawn(program, dir, &flags),
+            dir: dir.to_owned(),
+            redis,
+            peer,
+            http,
+            program: program.to_owned(),
+            flags,
+        };
+        server.wait_until_listening();
+        server
     }
 
-    /// Starts those of the voters 1 to `count` that are not running.
-    pub async fn start_all(&mut self, count: u64) {
-        let stopped = (1..=count).filter(|id| !self.nodes.contains_key(id));
-        for id in stopped.collect::<Vec<_>>() {
-            self.start(id).await;
-            self.until_voter(id).await;
-        }
+    /// Kills the node, and starts it with further flags. It then listens, or has exited.
+    pub fn restart(&mut self, more_flags: &str) {
+        self.process.kill();
+
+        let more_flags = more_flags.split_whitespace().map(str::to_owned);
+        self.flags.extend(more_flags);
+        self.process = spawn(&self.program, &self.dir, &self.flags);
+        self.wait_until_listening();
     }
 
-    /// Starts a node for the first time or again. It joins the cluster of node 1.
-    pub async fn start(&mut self, id: u64) {
-        let instance = Instance::start(self.settings(id)).await.expect("a node");
-        let client_address = instance.client_address().to_string();
-        let peer_address = instance.peer_address().to_string();
-        self.addresses.insert(id, (client_address, peer_address));
-        self.nodes.insert(id, instance);
+    fn wait_until_listening(&mut self) {
+        until_blocking("the HTTP port", || {
+            let has_exited = self.process.exit_status().is_some();
+            (has_exited || TcpStream::connect(&self.http).is_ok()).then_some(())
+        });
     }
 
-    /// Returns the settings with which [`start`](Self::start) starts a node.
-    pub fn settings(&self, id: u64) -> Settings {
-        let free = || free_address().expect("a free port").to_string();
-        let addresses = self.addresses.get(&id).cloned();
-        let (listen, peer_listen) = addresses.unwrap_or_else(|| (free(), free()));
-
-        let mut config = Config::default();
-        config.id = Some(id);
-        config.dir = self.nodes.dir(id);
-        config.listen = listen;
-        config.peer_listen = peer_listen;
-        config.http_listen = "127.0.0.1:0".to_owned();
-        if id != 1
-            && let Some((_, peer_address)) = self.addresses.get(&1)
-        {
-            config.join = vec![peer_address.clone()];
-        }
-        config.durability = Durability::Low;
-        config.tick_ms = 30;
-
-        let mut settings = Settings::load(config).expect("valid options");
-        settings.limits.request_timeout = std::time::Duration::from_secs(20);
-        // The directories are in memory, where preallocation is slow. Servers in processes have the
-        // default sizes.
-        settings.store.reserve_bytes = Some(1 << 20);
-        settings.store.memtable_bytes = small_files().memtable_bytes;
-        (self.configure)(&mut settings);
-        settings
+    /// Sends lines with commands, and returns the replies as they are sent. Returns `None` if the
+    /// node is down, or closes the connection early.
+    pub fn ask(&self, lines: &str) -> Option<String> {
+        let replies = exchange(&self.redis, format!("{lines}\r\nQUIT\r\n").as_bytes())?;
+        replies.strip_suffix("+OK\r\n").map(str::to_owned)
     }
 
-    /// Returns the settings of a node that waits for an invitation.
-    pub fn settings_of_newcomer(&self, id: u64) -> Settings {
-        let mut settings = self.settings(id);
-        settings.config.join.clear();
-        settings.config.await_invitation = true;
-        settings
-    }
-
-    /// Stops a node like a crash would.
-    pub async fn kill(&mut self, id: u64) {
-        let node = self.nodes.remove(&id).expect("a running node");
-        node.halt().await;
-    }
-
-    /// Shuts all nodes down.
-    pub async fn shutdown(mut self) {
-        for (_, node) in std::mem::take(&mut *self.nodes) {
-            node.shutdown().await.expect("an orderly shutdown");
-        }
-    }
-
-    /// Waits for a leader among the running nodes and returns its number.
-    pub async fn leader(&self) -> u64 {
-        self.nodes.leader().await
-    }
-
-    /// Returns a running node that is not the leader.
-    pub async fn follower(&self) -> u64 {
-        self.nodes.follower().await
-    }
-
-    /// Returns whether a node knows that it is a voter.
-    pub async fn is_voter(&self, id: u64) -> bool {
-        NodeStatus::from(self.nodes[&id].node().status()).is_voter()
-    }
-
-    /// Waits until a node is a voter.
-    pub async fn until_voter(&self, id: u64) {
-        until("a voter", || async {
-            self.is_voter(id).await.then_some(())
-        })
-        .await;
-    }
-
-    /// Returns a node's address for Redis clients.
-    pub fn client_address(&self, id: u64) -> String {
-        self.nodes[&id].client_address().to_string()
-    }
-
-    /// Returns a node's address for other nodes.
-    pub fn peer_address(&self, id: u64) -> String {
-        self.nodes[&id].peer_address().to_string()
-    }
-
-    /// Returns a URL of a node.
-    pub fn url(&self, id: u64, path: &str) -> String {
-        let address = self.nodes[&id].http_address().expect("an HTTP server");
-        format!("http://{address}{path}")
+    /// Waits until the node is ready.
+    pub fn wait_until_ready(&self) {
+        until_blocking("a ready node", || {
+            let response = exchange(&self.http, b"GET /readyz HTTP/1.0\r\n\r\n")?;
+            response.starts_with("HTTP/1.0 200").then_some(())
+        });
     }
 }
 
-/// Changes the value of a key in the closed store of a node, as a fault of the memory would: all
-/// checksums are right.
-#[expect(
-    clippy::missing_panics_doc,
-    clippy::unwrap_used,
-    reason = "for tests, which may panic"
-)]
-pub fn change_value(dir: &Path, key: &str) {
-    let mut options = StoreOptions::default();
-    options.column_families = vec![FAMILY.to_owned()];
-    let store = RaftMachineStorage::open_or_create(dir.join("store"), options).unwrap();
+/// Starts the voters 1 to `count` in folders of `parent`. The others join the first.
+pub fn start_cluster(program: &Path, parent: &Path, count: u64, flags: &str) -> Vec<Server> {
+    let mut nodes: Vec<Server> = Vec::new();
+    for id in 1..=count {
+        let mut flags = format!("--id {id} {flags}");
+        if let Some(first) = nodes.first() {
+            flags += &format!(" --join {}", first.peer);
+        }
 
-    let database = store.store().database();
-    // The rows of all values begin with `k`.
-    let rows = database.scan(FAMILY, b"k".to_vec()..b"l".to_vec());
-    let mut rows = rows.unwrap().map(Result::unwrap);
-    let found = rows.find(|(row, _)| row.ends_with(key.as_bytes()));
-    let (row, mut value) = found.unwrap();
+        let node = Server::start(program, &parent.join(id.to_string()), &flags);
+        node.wait_until_ready();
+        nodes.push(node);
+    }
 
-    *value.last_mut().unwrap() += 1;
-    let changed = store.batch().put(FAMILY, row.to_vec(), value.to_vec());
-    changed.write().unwrap();
+    // Readiness includes a linearizable read, after which each node knows all members.
+    for node in &nodes {
+        node.wait_until_ready();
+    }
+    nodes
+}
+
+/// Sends `request`, and returns all bytes until the other side closes the connection.
+pub fn exchange(address: &str, request: &[u8]) -> Option<String> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(DEADLINE)).ok()?;
+    stream.write_all(request).ok()?;
+
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    Some(String::from_utf8_lossy(&response).into_owned())
+}
+
+fn spawn(program: &Path, dir: &Path, flags: &[String]) -> Process {
+    let mut command = command(program);
+    command.arg("--dir").arg(dir).args(flags);
+    Process::start(&mut command, &dir.with_extension("log")).expect("a process")
 }

@@ -86,11 +86,10 @@ pub use self::options::Options;
 pub use self::output::{Machine, Output};
 pub use self::status::{Member, Phase, Status};
 
-/// Items for the server, the tool and the tests of the same version. They are not part of the API.
+/// Items for the tool and the tests of the same version. They are not part of the API.
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
     pub use crate::generated::peer;
     pub use crate::missing_entries::{FetchedEntries, SupplyError, fetch_entries};
-    pub use crate::net::rate_limited_log::RateLimitedLog;
 }

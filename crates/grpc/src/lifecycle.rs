@@ -156,11 +156,7 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
             "cannot listen on {listen}: {error}; pass a free port of this machine"
         ))
     };
-    let listener = match options.listener.take() {
-        Some(bound) => to_tokio_listener(&bound),
-        None => TcpListener::bind(listen).await,
-    };
-    let listener = listener.map_err(failure)?;
+    let listener = TcpListener::bind(listen).await.map_err(failure)?;
 
     let announced = Address::parse(&options.address)?;
     if announced.port == 0 {
@@ -168,11 +164,6 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
         options.address = format!("{}:{port}", announced.host);
     }
     Ok(Some(listener))
-}
-
-fn to_tokio_listener(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
-    listener.set_nonblocking(true)?;
-    TcpListener::from_std(listener.try_clone()?)
 }
 
 fn thread_failure<T>(error: JoinError) -> Result<T> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +31,6 @@ pub struct Options {
     pub(crate) address: String,
     /// The address to bind, or `None` if the application serves the routes.
     pub(crate) listen: Option<String>,
-    /// The socket of `listen`, if the application has bound it.
-    pub(crate) listener: Option<Arc<TcpListener>>,
     pub(crate) number: Option<u64>,
     pub(crate) seeds: Vec<String>,
     /// The names that a test resolves itself. `None` is a failure of the resolver.
@@ -59,7 +57,6 @@ impl Options {
         Options {
             listen: Some(address.clone()),
             address,
-            listener: None,
             number: None,
             seeds: Vec::new(),
             hosts: BTreeMap::new(),
@@ -127,14 +124,6 @@ impl Options {
     /// Binds another address than the announced one, such as `0.0.0.0:7482`.
     pub fn listen_on(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
-        self
-    }
-
-    /// Serves a socket that the caller has bound to the address of [`listen_on`](Self::listen_on).
-    #[cfg(feature = "internal")]
-    #[doc(hidden)]
-    pub fn listener(mut self, listener: TcpListener) -> Self {
-        self.listener = Some(Arc::new(listener));
         self
     }
 

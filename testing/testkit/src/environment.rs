@@ -22,18 +22,6 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Returns the seed of a program's `--seed`, or a random one, and prints it for a replay.
-pub fn seed_or_random(given: Option<u64>) -> u64 {
-    let seed = given.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    println!("seed {seed}");
-    seed
-}
-
-/// Returns the random numbers of one case of a run, which can thus be repeated without the others.
-pub fn rng_of_case(seed: u64, case: u64) -> fastrand::Rng {
-    fastrand::Rng::with_seed(seed ^ case.wrapping_mul(0x9e37_79b9_7f4a_7c15))
-}
-
 /// Returns every fifth of many similar cases, or all of them if `RAFT_ROCKS_ALL_CASES` is `true`,
 /// as it is in the long targets of the Makefile.
 pub fn some_of<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {

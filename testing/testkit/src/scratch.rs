@@ -73,7 +73,8 @@ pub fn small_files() -> StoreOptions {
 }
 
 /// Returns a parent for temporary directories, which is in memory if possible.
-pub fn memory_dir() -> PathBuf {
+#[cfg(target_os = "linux")]
+pub(crate) fn memory_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() {
         memory

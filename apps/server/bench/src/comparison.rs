@@ -47,7 +47,7 @@ impl System {
     fn nodes(&self) -> Vec<&Process> {
         match self {
             System::Server(server) | System::Baseline(server) => {
-                server.0.nodes.iter().map(|node| &**node).collect()
+                server.nodes.iter().map(|node| &node.process).collect()
             }
             System::Etcd(etcd) => etcd.nodes.iter().collect(),
         }

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use raft_rocks_server::testing::{Process, free_address};
+use raft_rocks_server::testing::Process;
+use raft_rocks_testkit::free_address;
 use raft_rocks_testkit::try_until;
 use tonic::transport::{Channel, Endpoint};
 

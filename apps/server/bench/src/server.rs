@@ -3,31 +3,35 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use raft_rocks_server::testing::Servers;
+use raft_rocks_server::testing::{self, start_cluster};
 use raft_rocks_testkit::DEADLINE;
 use redis::aio::MultiplexedConnection;
+use tempfile::TempDir;
 
 use crate::args::Args;
 
 /// A running cluster.
-pub struct Server(pub Servers);
+pub struct Server {
+    pub nodes: Vec<testing::Server>,
+    /// Dropped after the nodes.
+    _dirs: TempDir,
+}
 
 impl Server {
     /// Starts a new cluster.
     pub fn start(program: &Path, dir: &Path) -> Result<Server> {
-        let flags = [
-            "--durability=high",
-            "--consistency=high",
-            "--log-level=warn",
-        ];
         std::fs::create_dir_all(dir)?;
-        let servers = Servers::start(program, dir, &flags, |_| Vec::new());
-        Ok(Server(servers))
+        let dirs = TempDir::new_in(dir)?;
+
+        let flags = "--durability=high --consistency=high --log-level=warn";
+        let nodes = start_cluster(program, dirs.path(), 3, flags);
+        Ok(Server { nodes, _dirs: dirs })
     }
 
     /// Returns the client address of the leader.
     pub async fn leader(&self) -> Result<String> {
-        let mut connection = connect(&self.0.first().clients).await?;
+        let first = self.nodes.first().context("the cluster has no node")?;
+        let mut connection = connect(&first.redis).await?;
         let command = redis::cmd("RAFTLEADER");
         let leader: Option<String> = command.query_async(&mut connection).await?;
         leader.context("raft-rocks-server has no leader")

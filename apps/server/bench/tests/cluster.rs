@@ -19,7 +19,7 @@ use tempfile::TempDir;
 fn main() -> ExitCode {
     let is_node = std::env::args().any(|argument| argument == "--peer-listen");
     if is_node {
-        return raft_rocks_server::cli::main(std::env::args_os());
+        return raft_rocks_server::cli::main();
     }
     let test = Trial::test("cluster_benchmark_reports_each_system", || {
         check_reports();

@@ -1,210 +1,132 @@
-//! An API that is compatible with eosc's raft: every response has status 200 and an envelope.
+//! The four paths of eosc's raft. Their responses have the status 200, and an envelope.
+//!
+//! Go matches the names in JSON regardless of their case, so its clients send `Key` as well as `key`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Json;
+use axum::extract::State;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::ToSchema;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
 
-use super::conditions::execute;
-use super::error::{ApiError, Problem};
-use super::extract::{Body, WholeNumber};
-use super::state::Started;
-use crate::kv::{Expiry, OnlyIf, Operation, OperationResult};
-use crate::service::address::client_address;
-use crate::service::admin::{self, Newcomer};
+use super::error::{ApiError, parse_json};
+use crate::kv::Write;
+use crate::service::{Newcomer, RequestError, Service};
 
-const SUCCESS: &str = "000000";
-/// The request is invalid.
-const BAD_REQUEST: &str = "000001";
-/// The request failed.
-const FAILED: &str = "000002";
-
-/// The response to every request.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Envelope {
-    /// 000000: success; 000001: invalid request; 000002: failed request.
-    #[schema(example = "000000")]
-    code: String,
-    /// `success` or `fail`.
-    #[schema(example = "success")]
-    msg: String,
-    /// The result.
-    data: Value,
-    /// Cause and remedy.
-    error: String,
-}
-
-/// A key and its value.
-#[derive(Debug, Deserialize, ToSchema)]
-pub struct Setting {
-    #[schema(min_length = 1)]
+#[derive(Deserialize)]
+struct Setting {
     key: String,
     value: String,
 }
 
-/// A node to be added.
-#[derive(Debug, Deserialize, ToSchema)]
-pub struct NodeAndHost {
-    #[schema(value_type = u64)]
-    id: NodeId,
-    /// Address of the node, `host:port`.
+#[derive(Deserialize)]
+struct Addition {
+    id: Id,
+    /// The peer address, with or without a scheme.
     host: String,
 }
 
-/// A node to be removed.
-#[derive(Debug, Deserialize, ToSchema)]
-pub struct NodeAlone {
-    #[schema(value_type = u64)]
-    id: NodeId,
+#[derive(Deserialize)]
+struct Removal {
+    id: Id,
 }
 
-/// The id of a node. Some clients send numbers as text.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum NodeId {
-    Number(WholeNumber),
-    Text(String),
-}
+/// The number of a node, which some clients send as text.
+#[derive(Deserialize)]
+#[serde(try_from = "Value")]
+struct Id(u64);
 
-impl NodeId {
-    fn number(&self) -> Result<u64, Failure> {
-        match self {
-            NodeId::Number(WholeNumber(id)) => Ok(*id),
-            NodeId::Text(text) => text
-                .parse()
-                .map_err(|_| Failure(BAD_REQUEST, format!("id: {text:?} is not a number"))),
-        }
-    }
-}
+impl TryFrom<Value> for Id {
+    type Error = &'static str;
 
-/// Code and message of an error.
-struct Failure(&'static str, String);
-
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        Failure(FAILED, error.into_message())
-    }
-}
-
-type BodyResult<T> = Result<Body<T>, ApiError>;
-
-fn parsed<T>(body: BodyResult<T>) -> Result<T, Failure> {
-    match body {
-        Ok(Body(body)) => Ok(body),
-        Err(e) => Err(Failure(BAD_REQUEST, e.into_message())),
-    }
-}
-
-fn envelope<T: Into<Value>>(result: Result<T, Failure>) -> Json<Envelope> {
-    let (code, msg, data, error) = match result {
-        Ok(data) => (SUCCESS, "success", data.into(), String::new()),
-        Err(Failure(code, error)) => (code, "fail", Value::Null, error),
-    };
-    Json(Envelope {
-        code: code.to_owned(),
-        msg: msg.to_owned(),
-        data,
-        error,
-    })
-}
-
-/// Set a value
-#[utoipa::path(
-    post, operation_id = "eosc_set", path = "/raft/api/set", tag = "eosc",
-    security(("token" = ["write"])),
-    request_body = Setting,
-    responses(
-        (status = 200, description = "The result.", body = Envelope),
-        (status = 401, description = "The token is missing or wrong.", body = Problem),
-        (status = 403, description = "The token lacks the rights.", body = Problem),
-        (status = "5XX", description = "The node is starting, or timed out.", body = Problem),
-    )
-)]
-pub async fn set(Started(served): Started, setting: BodyResult<Setting>) -> Json<Envelope> {
-    let result = async {
-        let Setting { key, value } = parsed(setting)?;
-        if key.is_empty() {
-            return Err(Failure(BAD_REQUEST, "key: must not be empty".to_owned()));
-        }
-        let set = Operation::Set {
-            key: Bytes::from(key),
-            value: Bytes::from(value),
-            expiry: Expiry::Never,
-            only_if: OnlyIf::Always,
-            return_old: false,
+    fn try_from(value: Value) -> Result<Id, Self::Error> {
+        let number = match value {
+            Value::String(digits) => digits.parse().ok(),
+            other => other.as_u64(),
         };
-        match execute(&served, set).await? {
-            OperationResult::Failed(error) => Err(Failure(FAILED, error)),
-            _ => Ok(Value::Null),
-        }
+        number.map(Id).ok_or("the id is no number")
+    }
+}
+
+enum Failure {
+    Malformed(ApiError),
+    Refused(RequestError),
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        Failure::Refused(error)
+    }
+}
+
+pub async fn set(State(service): State<Arc<Service>>, body: Bytes) -> Json<Value> {
+    let result = async {
+        let setting: Setting = parse(&body)?;
+        let key = setting.key.into();
+        let value = setting.value.into();
+
+        service.write_one(Write::Set { key, value }).await?;
+        Ok(Value::Null)
     };
     envelope(result.await)
 }
 
-/// Add a member
-#[utoipa::path(
-    post, operation_id = "eosc_add_node", path = "/raft/api/addNode", tag = "eosc",
-    security(("token" = ["admin"])),
-    request_body = NodeAndHost,
-    responses(
-        (status = 200, description = "The result.", body = Envelope),
-        (status = 401, description = "The token is missing or wrong.", body = Problem),
-        (status = 403, description = "The token lacks the rights.", body = Problem),
-        (status = "5XX", description = "The node is starting, or timed out.", body = Problem),
-    )
-)]
-pub async fn add_node(Started(served): Started, node: BodyResult<NodeAndHost>) -> Json<Envelope> {
+pub async fn add_node(State(service): State<Arc<Service>>, body: Bytes) -> Json<Value> {
     let result = async {
-        let NodeAndHost { id, host } = parsed(node)?;
-        let mut newcomer = Newcomer::new(host);
-        newcomer.id = Some(id.number()?);
-        let added = admin::add(&served.frontend, newcomer).await;
-        added.map_err(|e| ApiError::from(e).into())
+        let Addition { id, host } = parse(&body)?;
+        let address = host.split_once("://").map_or(&*host, |(_, rest)| rest);
+        let newcomer = Newcomer {
+            name: address.trim_end_matches('/').to_owned(),
+            number: Some(id.0),
+            is_voter: true,
+        };
+
+        service.add(newcomer).await?;
+        Ok(Value::Null)
     };
-    envelope(result.await.map(|_id| Value::Null))
+    envelope(result.await)
 }
 
-/// Remove a member
-#[utoipa::path(
-    post, operation_id = "eosc_delete_node", path = "/raft/api/deleteNode", tag = "eosc",
-    security(("token" = ["admin"])),
-    request_body = NodeAlone,
-    responses(
-        (status = 200, description = "The result.", body = Envelope),
-        (status = 401, description = "The token is missing or wrong.", body = Problem),
-        (status = 403, description = "The token lacks the rights.", body = Problem),
-        (status = "5XX", description = "The node is starting, or timed out.", body = Problem),
-    )
-)]
-pub async fn delete_node(Started(served): Started, node: BodyResult<NodeAlone>) -> Json<Envelope> {
+pub async fn delete_node(State(service): State<Arc<Service>>, body: Bytes) -> Json<Value> {
     let result = async {
-        let id = parsed(node)?.id.number()?;
-        let removed = admin::remove(&served.frontend, &id.to_string()).await;
-        removed.map_err(|e| Failure::from(ApiError::from(e)))
+        let Removal { id } = parse(&body)?;
+
+        service.remove(&id.0.to_string()).await?;
+        Ok(Value::Null)
     };
-    envelope(result.await.map(|()| Value::Null))
+    envelope(result.await)
 }
 
-/// List the members
-#[utoipa::path(
-    get, operation_id = "eosc_get_peer_list", path = "/raft/api/getPeerList", tag = "eosc",
-    security(("token" = ["read"])),
-    responses(
-        (status = 200, description = "The members.", body = Envelope),
-        (status = 401, description = "The token is missing or wrong.", body = Problem),
-        (status = 403, description = "The token lacks the rights.", body = Problem),
-        (status = "5XX", description = "The node is starting, or timed out.", body = Problem),
-    )
-)]
-pub async fn peer_list(Started(served): Started) -> Json<Envelope> {
-    let status = served.frontend.status();
-    let peers = status.members.iter();
-    let peers: BTreeMap<String, String> = peers
-        .map(|node| (node.id.to_string(), client_address(node)))
-        .collect();
-    let count = peers.len();
-    envelope(Ok(serde_json::json!({ "peers": peers, "count": count })))
+/// Returns the peer address of each member, by its number.
+pub async fn peer_list(State(service): State<Arc<Service>>) -> Json<Value> {
+    let result = async {
+        let members = service.status()?.members.into_iter();
+        let peers = BTreeMap::from_iter(members.map(|member| (member.number, member.address)));
+
+        Ok(json!({ "peers": peers, "count": peers.len() }))
+    };
+    envelope(result.await)
+}
+
+/// Parses an object after changing its names to lower case.
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    let fields: Map<String, Value> = parse_json(body).map_err(Failure::Malformed)?;
+    let fields = fields.into_iter();
+    let fields = Value::from_iter(fields.map(|(name, value)| (name.to_lowercase(), value)));
+
+    parse_json(fields.to_string().as_bytes()).map_err(Failure::Malformed)
+}
+
+fn envelope(result: Result<Value, Failure>) -> Json<Value> {
+    let failure =
+        |code, error| json!({ "code": code, "msg": "fail", "data": null, "error": error });
+
+    Json(match result {
+        Ok(data) => json!({ "code": "000000", "msg": "success", "data": data, "error": "" }),
+        Err(Failure::Malformed(error)) => failure("000001", error.text),
+        Err(Failure::Refused(error)) => failure("000002", error.to_string()),
+    })
 }

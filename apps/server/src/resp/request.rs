@@ -1,225 +1,193 @@
-//! Parses requests from received bytes.
+//! Decodes requests; pure.
+//!
+//! A request is a line of words, or an array of bulk strings:
+//!
+//! ```text
+//! GET colour\r\n
+//! *2\r\n $3\r\n GET\r\n $6\r\n colour\r\n        (without the spaces)
+//! ```
 
-use bytes::{Buf, Bytes, BytesMut};
-use redis_protocol::resp2::decode::decode_bytes_mut;
-use redis_protocol::resp2::types::BytesFrame;
+use bytes::{Buf as _, Bytes, BytesMut};
 
-use super::framing::{Framed, FramingError, Limits, Scanner, TooLarge};
+/// The most bytes in the words of one request.
+pub const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// Each word takes memory, even an empty one.
+const WORDS_MAX: usize = 32 << 10;
+const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// The next request of a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Received {
-    /// The request is incomplete.
-    Part {
-        /// Lower bound of its total length.
-        needed: usize,
-    },
-    /// The command and its arguments; empty requests get no reply.
-    Request(Vec<Bytes>),
-    /// A line with unbalanced quotes, which gets an error reply.
-    Unbalanced,
-    /// The request exceeded its limits and was skipped.
-    Skipped(TooLarge),
+const CRLF: &[u8] = b"\r\n";
+
+/// Input after which the connection cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProtocolError {
+    /// A line is too long.
+    #[error("Protocol error: a line has at most {LINE_BYTES_MAX} bytes")]
+    Line,
+    /// The header of an array is malformed, or announces too many words.
+    #[error("Protocol error: expected '*' and a number of up to {WORDS_MAX} arguments")]
+    Count,
+    /// A bulk string is malformed.
+    #[error("Protocol error: expected '$', a length, CRLF, as many bytes, and CRLF")]
+    Bulk,
+    /// The words are too long together.
+    #[error("Protocol error: the arguments of a command have at most {REQUEST_BYTES_MAX} bytes")]
+    TooLarge,
+    /// A line has quotes, which Redis would remove.
+    #[error("Protocol error: inline commands take no quotes; use redis-cli")]
+    Quotes,
+    /// A line begins an HTTP request. A page in a browser could hide commands in its body.
+    #[error("this is the Redis port; use the HTTP port for HTTP, and the peer port for nodes")]
+    Http,
 }
 
-/// Length of an empty argument with its framing.
-const ARGUMENT_BYTES_MIN: usize = 6;
-
-/// Received bytes that are not parsed yet.
+/// The state between the pieces in which requests arrive.
+///
+/// Invariant: a declared length is checked before the decoder waits for its bytes, so the words and
+/// the input that it leaves stay within the limits.
 #[derive(Debug, Default)]
-pub struct Input {
-    /// The bytes.
-    pub bytes: BytesMut,
-    scanner: Scanner,
+pub struct Decoder {
+    /// The words of an incomplete array.
+    words: Vec<Bytes>,
+    /// Their total length.
+    bytes: usize,
+    /// The number of words that this array lacks, or 0 between two requests.
+    missing: usize,
 }
 
-impl Input {
-    /// Returns how many arguments the incomplete request will have after `more` bytes, at most.
-    pub fn arguments_after(&self, more: usize) -> usize {
-        self.scanner
-            .arguments
-            .min((self.bytes.len() + more) / ARGUMENT_BYTES_MIN)
-    }
-
-    /// Parses the next request.
+impl Decoder {
+    /// Removes the next request from `input`, and returns its words, of which there may be none.
+    /// Returns `None` if the request is incomplete.
     ///
     /// # Errors
-    /// The connection must be closed.
-    pub fn next(&mut self, limits: &Limits) -> Result<Received, FramingError> {
-        let framed = loop {
-            match self.scanner.scan(&self.bytes, limits)? {
-                Framed::Skip(bytes) => self.bytes.advance(bytes),
-                framed => break framed,
+    /// The input is malformed or too large. The decoder must not be used again.
+    pub fn next(&mut self, input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        if self.missing == 0 {
+            let Some(length) = line_length(input)? else {
+                return Ok(None);
+            };
+            let line = input.split_to(length).freeze();
+            if !line.starts_with(b"*") {
+                return split_inline(&line).map(Some);
             }
+
+            self.missing = match number_after(b"*", &line) {
+                Some(count @ ..=WORDS_MAX) => count,
+                _ => return Err(ProtocolError::Count),
+            };
+        }
+
+        while self.missing > 0 {
+            let Some(word) = self.next_bulk(input)? else {
+                return Ok(None);
+            };
+            self.bytes += word.len();
+            self.missing -= 1;
+            self.words.push(word);
+        }
+        Ok(Some(std::mem::take(self).words))
+    }
+
+    /// Removes a bulk string from `input` if it is complete.
+    fn next_bulk(&self, input: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
+        let Some(start) = line_length(input)? else {
+            return Ok(None);
         };
-        if !matches!(framed, Framed::Part { .. }) {
-            self.scanner = Scanner::default();
+        let header = input.get(..start).unwrap_or_default();
+        let length = number_after(b"$", header).ok_or(ProtocolError::Bulk)?;
+        if length > REQUEST_BYTES_MAX - self.bytes {
+            return Err(ProtocolError::TooLarge);
         }
 
-        match framed {
-            // This cannot happen, because the loop above handles every `Skip`.
-            Framed::Skip(_) => Ok(Received::Part { needed: 1 }),
-            Framed::Skipped(problem) => Ok(Received::Skipped(problem)),
-            Framed::Part { needed } => Ok(Received::Part { needed }),
-            Framed::Array(length) => {
-                decode_array(self.bytes.split_to(length)).map(Received::Request)
-            }
-            Framed::Line(length) => {
-                let line = self.bytes.split_to(length);
-                Ok(split_words(&line).map_or(Received::Unbalanced, Received::Request))
-            }
+        let end = start + length;
+        match input.get(end..end + CRLF.len()) {
+            Some(CRLF) => {}
+            Some(_) => return Err(ProtocolError::Bulk),
+            None => return Ok(None),
         }
+
+        // A copy, because a slice would keep its whole buffer, including any padding of headers.
+        let word = Bytes::copy_from_slice(input.get(start..end).unwrap_or_default());
+        input.advance(end + CRLF.len());
+        Ok(Some(word))
     }
 }
 
-/// Returns the arguments of a complete request in the form of an array.
-fn decode_array(mut request: BytesMut) -> Result<Vec<Bytes>, FramingError> {
-    // Redis ignores an empty array, and an array with a negative length. The library would decode
-    // the latter as a null.
-    if request.first_chunk() == Some(b"*-") || request.starts_with(b"*0\r") {
-        return Ok(Vec::new());
-    }
+/// Returns the length of the first line, including its end, if it is complete.
+fn line_length(input: &[u8]) -> Result<Option<usize>, ProtocolError> {
+    let mut allowed = input.iter().take(LINE_BYTES_MAX);
 
-    let decoded = decode_bytes_mut(&mut request).ok().flatten();
-    let Some((BytesFrame::Array(frames), ..)) = decoded else {
-        return Err(FramingError::End);
-    };
-    let argument = |frame| match frame {
-        BytesFrame::BulkString(bytes) => Ok(bytes),
-        _ => Err(FramingError::End),
-    };
-    frames.into_iter().map(argument).collect()
-}
-
-/// Splits a line into words like Redis does. Returns `None` if a quote is unbalanced, or not
-/// followed by a space.
-fn split_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
-    let mut words = Vec::new();
-    loop {
-        line = line.trim_ascii_start();
-        if line.is_empty() {
-            return Some(words);
-        }
-        let (word, rest) = first_word(line)?;
-        words.push(Bytes::from(word));
-        line = rest;
+    match allowed.position(|byte| *byte == b'\n') {
+        Some(position) => Ok(Some(position + 1)),
+        None if input.len() < LINE_BYTES_MAX => Ok(None),
+        None => Err(ProtocolError::Line),
     }
 }
 
-/// Returns the first word without its quotes, and the rest of the line.
-fn first_word(mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let mut word = Vec::new();
-    loop {
-        match line {
-            [] => return Some((word, line)),
-            [space, ..] if space.is_ascii_whitespace() => return Some((word, line)),
-            [quote @ (b'"' | b'\''), rest @ ..] => {
-                let rest = quoted(*quote, rest, &mut word)?;
-                let ends = rest.first().is_none_or(u8::is_ascii_whitespace);
-                return ends.then_some((word, rest));
-            }
-            [byte, rest @ ..] => {
-                word.push(*byte);
-                line = rest;
-            }
-        }
-    }
+fn number_after(prefix: &[u8], line: &[u8]) -> Option<usize> {
+    let digits = line.strip_prefix(prefix)?.strip_suffix(CRLF)?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Appends the text up to the closing quote to `word` and returns the rest of the line.
-fn quoted<'a>(quote: u8, mut line: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    loop {
-        line = match line {
-            [] => return None,
-            [byte, rest @ ..] if *byte == quote => return Some(rest),
-            [b'\\', b'x', high, low, rest @ ..]
-                if quote == b'"' && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
-            {
-                word.push(hex_value(*high) << 4 | hex_value(*low));
-                rest
-            }
-            [b'\\', byte, rest @ ..] if quote == b'"' => {
-                word.push(unescaped(*byte));
-                rest
-            }
-            [b'\\', b'\'', rest @ ..] => {
-                word.push(b'\'');
-                rest
-            }
-            [byte, rest @ ..] => {
-                word.push(*byte);
-                rest
-            }
-        }
-    }
-}
+fn split_inline(line: &[u8]) -> Result<Vec<Bytes>, ProtocolError> {
+    let words = line.split(u8::is_ascii_whitespace);
+    let words = words.filter(|word| !word.is_empty());
+    let words = Vec::from_iter(words.map(Bytes::copy_from_slice));
 
-fn hex_value(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        _ => digit.to_ascii_lowercase() - b'a' + 10,
+    if words.last().is_some_and(|last| last.starts_with(b"HTTP/")) {
+        return Err(ProtocolError::Http);
     }
-}
-
-/// Returns the byte that a backslash and `byte` stand for within double quotes.
-fn unescaped(byte: u8) -> u8 {
-    const BELL: u8 = 7;
-    const BACKSPACE: u8 = 8;
-
-    match byte {
-        b'n' => b'\n',
-        b'r' => b'\r',
-        b't' => b'\t',
-        b'b' => BACKSPACE,
-        b'a' => BELL,
-        other => other,
+    if line.contains(&b'"') || line.contains(&b'\'') {
+        return Err(ProtocolError::Quotes);
     }
+    Ok(words)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse_all(input: &[u8]) -> Vec<Received> {
-        let mut received = Input::default();
-        received.bytes.extend_from_slice(input);
-        let mut found = Vec::new();
-        loop {
-            match received.next(&Limits::AUTHENTICATED).unwrap() {
-                Received::Part { .. } => return found,
-                received => found.push(received),
+    fn decode(sent: &[u8], piece_bytes: usize) -> Result<Vec<Vec<Bytes>>, ProtocolError> {
+        let mut decoder = Decoder::default();
+        let mut input = BytesMut::new();
+        let mut requests = Vec::new();
+
+        for piece in sent.chunks(piece_bytes) {
+            input.extend_from_slice(piece);
+            while let Some(words) = decoder.next(&mut input)? {
+                requests.push(words);
             }
+        }
+        Ok(requests)
+    }
+
+    #[test]
+    fn requests_do_not_depend_on_the_pieces_in_which_they_arrive() {
+        let sent = b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$2\r\n\r\n\r\n GET  k\n\r\n*0\r\n*1\r\n$1\r\n";
+        let expected = [vec!["SET", "", "\r\n"], vec!["GET", "k"], vec![], vec![]];
+
+        for piece_bytes in 1..=sent.len() {
+            assert_eq!(decode(sent, piece_bytes).unwrap(), expected);
         }
     }
 
-    fn request(words: &[&[u8]]) -> Received {
-        let words = words.iter().map(|word| Bytes::copy_from_slice(word));
-        Received::Request(words.collect())
-    }
-
-    /// The input has arrays, lines, three kinds of empty requests, and an incomplete last request.
     #[test]
-    fn requests_are_parsed_in_both_forms() {
-        let input =
-            b"*2\r\n$3\r\nGET\r\n$1\r\n\0\r\nPING\r\n\r\n*0\r\n*-1\r\nECHO x\n*1\r\n$4\r\nPI";
-        let found = parse_all(input);
-        let expected = [
-            request(&[b"GET", b"\0"]),
-            request(&[b"PING"]),
-            request(&[]),
-            request(&[]),
-            request(&[]),
-            request(&[b"ECHO", b"x"]),
-        ];
-        assert_eq!(found, expected);
-    }
+    fn malformed_and_oversized_requests_fail_before_their_data_arrives() {
+        let half = "x".repeat(REQUEST_BYTES_MAX / 2);
+        let two_halves = format!("*3\r\n${0}\r\n{half}\r\n${0}\r\n{half}\r\n", half.len());
 
-    #[test]
-    fn line_is_split_like_redis_does() {
-        let found = parse_all(b"SET \"a b\\x41\\n\" 'c\\'d\\n' e\"f\"\r\n");
-        assert_eq!(found, [request(&[b"SET", b"a bA\n", b"c'd\\n", b"ef"])]);
-        for unbalanced in [&b"SET \"a\n"[..], b"SET 'a\n", b"SET \"a\"b\n", b"\"\\\n"] {
-            assert_eq!(parse_all(unbalanced), [Received::Unbalanced]);
+        for (sent, error) in [
+            ("x".repeat(LINE_BYTES_MAX), ProtocolError::Line),
+            (format!("*{}\r\n", WORDS_MAX + 1), ProtocolError::Count),
+            ("*-1\r\n".into(), ProtocolError::Count),
+            ("*1\n".into(), ProtocolError::Count),
+            ("*1\r\n*1\r\n".into(), ProtocolError::Bulk),
+            ("*1\r\n$1\r\nabc".into(), ProtocolError::Bulk),
+            (format!("*1\r\n${}\r\n", u64::MAX), ProtocolError::TooLarge),
+            (two_halves + "$1\r\n", ProtocolError::TooLarge),
+            ("SET k \"a b\"\r\n".into(), ProtocolError::Quotes),
+            ("POST / HTTP/1.1\r\n".into(), ProtocolError::Http),
+        ] {
+            assert_eq!(decode(sent.as_bytes(), 1000), Err(error), "{sent:.40}");
         }
     }
 }

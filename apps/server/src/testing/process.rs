@@ -11,15 +11,9 @@ use nix::unistd::Pid;
 use raft_rocks_testkit::until_blocking;
 
 /// Returns a command without the caller's `RAFT_ROCKS_` variables, which the server reads as
-/// options. `files_max` limits the file descriptors of the process.
-pub fn command(program: impl AsRef<OsStr>, files_max: Option<u64>) -> Command {
-    let mut command = Command::new(&program);
-    if let Some(max) = files_max {
-        let limited = format!("ulimit -n {max} && exec \"$0\" \"$@\"");
-        command = Command::new("sh");
-        command.arg("-c").arg(limited).arg(program);
-    }
-
+/// options.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("RAFT_ROCKS_") {
             command.env_remove(name);
@@ -103,22 +97,18 @@ impl Process {
     }
 
     /// Returns the output so far, after that of earlier processes with the same log.
-    pub fn log_of_all_starts(&self) -> String {
+    fn log_of_all_starts(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Waits for the `count`-th complete line of the output that contains `text`, and returns it.
+    /// Waits until the output contains `text`.
     ///
     /// # Panics
-    /// There was none within [`DEADLINE`](raft_rocks_testkit::DEADLINE).
-    pub fn wait_for_line(&self, text: &str, count: usize) -> String {
+    /// It did not within [`DEADLINE`](raft_rocks_testkit::DEADLINE).
+    pub fn wait_for_text(&self, text: &str) {
         until_blocking(&format!("{text:?} in {}", self.log.display()), || {
-            let log = self.log();
-            let lines = log.split_inclusive('\n');
-            let lines = lines.filter_map(|line| line.strip_suffix('\n'));
-            let found = lines.filter(|line| line.contains(text)).nth(count - 1);
-            found.map(str::to_owned)
-        })
+            self.log().contains(text).then_some(())
+        });
     }
 }
 

@@ -236,6 +236,9 @@ async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
     }
 
     let have_all_answered = answers.iter().all(|probed| probed.response.is_ok());
+    if !have_all_answered {
+        reasons.push("each seed must be the peer port of a running node".to_owned());
+    }
     if have_all_answered || matches!(shared.options.survivor(), Ok(Some(_))) {
         reasons.push(
             match vacancy::check(shared, answers, Duration::ZERO).await {

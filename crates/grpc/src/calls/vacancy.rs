@@ -143,7 +143,8 @@ pub(super) async fn check(shared: &Shared, answers: &[Probed], waited: Duration)
 async fn check_seed(options: &Options, probed: &Probed, waited: Duration) -> Result<()> {
     let response = probed.response.as_ref().map_err(|error| {
         Error::unavailable(format!(
-            "a seed may have a cluster: {error}; start all seeds before init"
+            "a seed may have a cluster: {error}; start all seeds before init, and check that \
+             each is the peer port of a node"
         ))
     })?;
     if !response.cluster.is_empty() {
@@ -190,9 +191,14 @@ fn check_quiet(options: &Options, address: &str, quiet: &Quiet, waited: Duration
     }
 
     let Some(call) = &quiet.last_call else {
+        let remedy = if options.listen.is_some() {
+            "init has to wait as long"
+        } else {
+            "serve its port, and try again"
+        };
         return Err(Error::unavailable(format!(
             "the node at {address} has listened for only {elapsed:?}, and waits for {required:?} \
-             in case a cluster calls it; serve its port, and try again"
+             in case a cluster calls it; {remedy}"
         )));
     };
 

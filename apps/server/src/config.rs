@@ -1,0 +1,398 @@
+//! The flags, and the runtime's options that follow from them.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum, value_parser};
+use raft_rocks::{FsyncPolicy, ScrubPolicy, StoreOptions};
+use raft_rocks_grpc::{Options, Tls};
+
+use crate::kv;
+
+/// Outlasts an election. It is below the 5 s after which redis-py sends a command again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+const ELECTION_TICKS: usize = 10;
+
+/// The value of `--http-listen` that disables HTTP.
+const OFF: &str = "off";
+
+/// Node of a replicated key-value store with the Redis protocol and HTTP. Without options it starts
+/// a single-node cluster.
+#[derive(Clone, Debug, Parser)]
+#[command(
+    name = "raft-rocks-server",
+    version,
+    args_override_self = true,
+    after_help = "Every option has a variable, such as RAFT_ROCKS_PEER_LISTEN for --peer-listen. \
+                  A flag overrides its variable."
+)]
+pub struct Config {
+    /// Number of the node in its cluster [default: from the certificate, or an unused one]
+    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    pub id: Option<u64>,
+
+    /// Data directory
+    #[arg(long, default_value = "data")]
+    pub dir: PathBuf,
+
+    /// Address for Redis clients
+    #[arg(long, value_name = "HOST:PORT", value_parser = address, default_value = "127.0.0.1:7481")]
+    pub listen: String,
+
+    /// Address for other nodes and raft-rocks-ctl
+    #[arg(long, value_name = "HOST:PORT", value_parser = address, default_value = "127.0.0.1:7482")]
+    peer_listen: String,
+
+    /// Address for the status page, the HTTP API and the metrics, or `off`
+    #[arg(long, value_name = "HOST:PORT", value_parser = address_or_off, default_value = "127.0.0.1:7483")]
+    http_listen: String,
+
+    /// Address under which other nodes reach this one [default: --peer-listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    advertise: Option<String>,
+
+    /// Address under which Redis clients reach this node [default: --listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    pub client_advertise: Option<String>,
+
+    /// Address under which HTTP clients reach this node [default: --http-listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    pub http_advertise: Option<String>,
+
+    /// Further host names that HTTP clients may use, separated by commas
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub http_host: Vec<String>,
+
+    /// Peer addresses of all nodes, separated by commas. An empty node joins their cluster, or waits
+    /// for `raft-rocks-ctl init`
+    #[arg(long, value_name = "HOST:PORT", value_parser = seed, value_delimiter = ',')]
+    join: Vec<String>,
+
+    /// Wait until a member adds this empty node, with RAFTADDPEER or `raft-rocks-ctl add`
+    #[arg(long)]
+    await_invitation: bool,
+
+    /// Continue as a new single-node cluster after a removal
+    #[arg(long)]
+    pub alone_when_removed: bool,
+
+    /// Replace the lost cluster CLUSTER by a new one, which has the data of the node ID
+    #[arg(long, value_name = "CLUSTER/ID")]
+    pub force_new_cluster: Option<String>,
+
+    /// When an acknowledged write survives a power failure
+    #[arg(long, value_enum, default_value_t = Durability::High)]
+    durability: Durability,
+
+    /// The state that a read returns
+    #[arg(long, value_enum, default_value_t = ReadLevel::High)]
+    pub consistency: ReadLevel,
+
+    /// What a follower does with a request for the leader
+    #[arg(long, value_enum, default_value_t = Redirect::Forward)]
+    pub redirect: Redirect,
+
+    /// Certificate of the cluster's authority; see `raft-rocks-ctl certs`
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_ca: Option<PathBuf>,
+
+    /// Certificate of the node
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key of the node
+    #[arg(long, value_name = "FILE", requires = "tls_ca")]
+    tls_key: Option<PathBuf>,
+
+    /// Allow peer addresses beyond loopback without certificates
+    #[arg(long)]
+    insecure: bool,
+
+    /// Allow client addresses beyond loopback. Any host that reaches them can change data and members
+    #[arg(long)]
+    insecure_clients: bool,
+
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = log_level)]
+    pub log_level: log::LevelFilter,
+
+    /// Length of a tick in milliseconds; an election begins after 10 to 20 ticks
+    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = value_parser!(u64).range(1..=60_000))]
+    tick_ms: u64,
+
+    /// Most log entries kept for followers that lag [default: no limit]
+    #[arg(long, value_name = "N")]
+    keep_entries: Option<u64>,
+
+    /// Mebibytes of log entries kept for followers that lag
+    #[arg(long, value_name = "MIB", default_value_t = 16)]
+    keep_mib: u32,
+
+    /// Directory on another device for the write-ahead logs [default: in --dir]
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+
+    /// Mebibytes set aside for a start on a full disk; 0 frees them [default: the store's]
+    #[arg(long, value_name = "MIB")]
+    reserve_mib: Option<u32>,
+
+    /// Kibibytes of the store to check for corruption per second; 0: only on request
+    #[arg(long, value_name = "KIB", default_value_t = 1024)]
+    scrub_kib: u32,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Durability {
+    /// Once the operating system has written it
+    Low,
+    /// After one second
+    Medium,
+    /// Always
+    High,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ReadLevel {
+    /// That of this node, which may be stale
+    Low,
+    /// That of the leader, which may just have been replaced
+    Medium,
+    /// One with all acknowledged writes (linearizable)
+    High,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Redirect {
+    /// Name the leader, with -TRY or status 307
+    Try,
+    /// Forward the request
+    Forward,
+}
+
+impl Config {
+    /// Reads the flags and their variables. Exits after a mistake, and after the help.
+    pub fn from_process() -> Self {
+        let command = Config::command().mut_args(|flag| {
+            let variable = format!("RAFT_ROCKS_{}", flag.get_id().as_str().to_uppercase());
+            flag.env(variable).hide_env(true)
+        });
+
+        Config::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+    }
+
+    /// Refuses addresses that would expose the node without the operator's consent, and addresses
+    /// that the node would publish although no other machine can connect to them.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let mut client_ports = vec![("--listen", self.listen.as_str())];
+        client_ports.extend(self.http_listen().map(|address| ("--http-listen", address)));
+        for (flag, address) in client_ports {
+            ensure!(
+                self.insecure_clients || is_loopback(address),
+                "{flag} {address} is beyond loopback, and clients are not authenticated; in a \
+                 trusted network, give --insecure-clients"
+            );
+        }
+
+        let mut peers = vec![("--peer-listen", self.peer_listen.as_str())];
+        peers.push(("--advertise", self.peer_address()));
+        peers.extend(self.join.iter().map(|seed| ("--join", seed.as_str())));
+        for (flag, address) in peers {
+            ensure!(
+                self.tls_ca.is_some() || self.insecure || is_loopback(address),
+                "{flag} {address} is beyond loopback; give --tls-ca, --tls-cert and --tls-key (see \
+                 `raft-rocks-ctl certs`), or --insecure in a trusted network"
+            );
+        }
+
+        let redis = self.client_advertise.as_ref().unwrap_or(&self.listen);
+        check_is_reachable("--advertise", self.peer_address())?;
+        check_is_reachable("--client-advertise", redis)?;
+        if let Some(http) = self.http_listen() {
+            let http = self.http_advertise.as_deref().unwrap_or(http);
+            check_is_reachable("--http-advertise", http)?;
+        }
+        Ok(())
+    }
+
+    pub fn http_listen(&self) -> Option<&str> {
+        (self.http_listen != OFF).then_some(&self.http_listen)
+    }
+
+    fn peer_address(&self) -> &str {
+        self.advertise.as_ref().unwrap_or(&self.peer_listen)
+    }
+
+    /// Returns whether an empty node creates a cluster by itself. That is convenient for a trial. On
+    /// a network it would hide the loss of a disk, so an operator has to run `init` there.
+    pub fn starts_alone(&self) -> bool {
+        let is_local = is_loopback(&self.peer_listen) && is_loopback(self.peer_address());
+        is_local && self.join.is_empty() && !self.await_invitation
+    }
+
+    /// Reads the certificates, if there are any. The runtime reads them again when they change.
+    pub fn read_tls(&self) -> anyhow::Result<Option<Tls>> {
+        let (Some(authority), Some(certificate), Some(key)) =
+            (&self.tls_ca, &self.tls_cert, &self.tls_key)
+        else {
+            return Ok(None);
+        };
+
+        let tls = Tls::read(authority, certificate, key);
+        Ok(Some(
+            tls.context("check --tls-ca, --tls-cert and --tls-key")?,
+        ))
+    }
+
+    pub fn node_options(&self, tls: Option<Tls>) -> Options {
+        let mut options = Options::new(self.peer_address())
+            .listen_on(&self.peer_listen)
+            .seeds(&self.join)
+            .tick(Duration::from_millis(self.tick_ms))
+            .timeout(REQUEST_TIMEOUT)
+            .preprocessor(kv::check_command)
+            .store(self.store_options())
+            .node_config(|node| {
+                node.raft.election_tick = ELECTION_TICKS;
+                node.raft.heartbeat_tick = 1;
+                node.kept_entries = self.keep_entries;
+                node.kept_bytes = u64::from(self.keep_mib) << 20;
+            });
+
+        if let Some(id) = self.id {
+            options = options.number(id);
+        }
+        if let Some(tls) = tls {
+            options = options.tls(tls);
+        }
+        if let Some(survivor) = &self.force_new_cluster {
+            options = options.force_new_cluster(survivor);
+        }
+        if self.insecure {
+            options = options.insecure();
+        }
+        options
+    }
+
+    fn store_options(&self) -> StoreOptions {
+        let mut store = StoreOptions::default();
+        store.wal_dir.clone_from(&self.wal_dir);
+        store.reserve_bytes = self.reserve_mib.map(|mib| u64::from(mib) << 20);
+
+        store.fsync = match self.durability {
+            Durability::Low => FsyncPolicy::Never,
+            Durability::Medium => FsyncPolicy::Interval(Duration::from_secs(1)),
+            Durability::High => FsyncPolicy::Always,
+        };
+        store.scrub = match u64::from(self.scrub_kib) << 10 {
+            0 => ScrubPolicy::OnDemand,
+            bytes_per_second => ScrubPolicy::Continuous { bytes_per_second },
+        };
+        store
+    }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    match text.rsplit_once(':') {
+        Some((host, port))
+            if !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok() =>
+        {
+            Ok(text.to_owned())
+        }
+        _ => Err("give HOST:PORT".to_owned()),
+    }
+}
+
+fn address_or_off(text: &str) -> Result<String, String> {
+    if text == OFF {
+        return Ok(OFF.to_owned());
+    }
+    address(text)
+}
+
+fn seed(text: &str) -> Result<String, String> {
+    address(text).map_err(|advice| {
+        format!("{advice} with the peer port of a node (its --peer-listen), such as 127.0.0.1:7482")
+    })
+}
+
+fn log_level(text: &str) -> Result<log::LevelFilter, &'static str> {
+    text.parse()
+        .map_err(|_| "give error, warn, info, debug or trace")
+}
+
+/// Resolves no name, because its address could change after the check.
+fn is_loopback(address: &str) -> bool {
+    let socket = address.parse::<SocketAddr>();
+    address.starts_with("localhost:") || socket.is_ok_and(|socket| socket.ip().is_loopback())
+}
+
+fn check_is_reachable(flag: &str, address: &str) -> anyhow::Result<()> {
+    let socket = address.parse::<SocketAddr>();
+    ensure!(
+        !socket.is_ok_and(|socket| socket.ip().is_unspecified()),
+        "other machines cannot connect to {address}; give {flag} with the address that they reach"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(flags: &str) -> Config {
+        Config::parse_from(["server"].into_iter().chain(flags.split_whitespace()))
+    }
+
+    #[test]
+    fn durability_chooses_the_fsync_policy_of_the_store() {
+        let each_second = FsyncPolicy::Interval(Duration::from_secs(1));
+
+        for (flags, policy) in [
+            ("--durability low", FsyncPolicy::Never),
+            ("--durability medium", each_second),
+            ("--durability high", FsyncPolicy::Always),
+            ("", FsyncPolicy::Always),
+        ] {
+            assert_eq!(parse(flags).store_options().fsync, policy);
+        }
+    }
+
+    #[test]
+    fn flags_of_the_store_reach_its_options_in_bytes() {
+        let store = parse("--wal-dir wal --reserve-mib 2 --scrub-kib 3").store_options();
+
+        assert_eq!(store.wal_dir, Some("wal".into()));
+        assert_eq!(store.reserve_bytes, Some(2 << 20));
+        let bytes_per_second = 3 << 10;
+        assert_eq!(store.scrub, ScrubPolicy::Continuous { bytes_per_second });
+    }
+
+    #[test]
+    fn only_a_local_node_that_expects_no_others_starts_alone() {
+        assert!(parse("").starts_alone());
+
+        for flags in [
+            "--join 127.0.0.1:1",
+            "--await-invitation",
+            "--peer-listen 10.0.0.1:1 --advertise 127.0.0.1:1",
+            "--advertise proxy:1",
+        ] {
+            assert!(!parse(flags).starts_alone(), "{flags}");
+        }
+    }
+
+    /// The refusals are tested with the program. These cases must not open their ports.
+    #[test]
+    fn each_consent_opens_only_its_own_ports() {
+        let clients = "--listen 10.0.0.1:1 --http-listen 0.0.0.0:3 --http-advertise a:3";
+        let peers = "--peer-listen 10.0.0.1:2 --join b:2";
+        let is_accepted = |flags: String| parse(&flags).check().is_ok();
+
+        assert!(is_accepted(format!("{clients} --insecure-clients")));
+        assert!(is_accepted(format!("{peers} --insecure")));
+        assert!(!is_accepted(format!("{clients} --insecure")));
+        assert!(!is_accepted(format!("{peers} --insecure-clients")));
+    }
+}

@@ -1,0 +1,189 @@
+//! Flags, variables, directories, signals and exit codes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+
+use expect_test::expect_file;
+use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_server::testing::{Process, Signal, command, exchange, free_address};
+use tempfile::TempDir;
+
+use crate::harness::{Cluster, PROGRAM, bulk, until_reply};
+
+/// Runs the program in `dir` until it exits, and returns its exit code and its output.
+fn run_in(dir: &Path, flags: &str) -> (Option<i32>, String) {
+    let mut command = command(PROGRAM);
+    command.current_dir(dir).args(flags.split_whitespace());
+
+    let logs = TempDir::new().unwrap();
+    let mut process = Process::start(&mut command, &logs.path().join("log")).unwrap();
+    (process.wait().code(), process.log())
+}
+
+/// Returns the contents of all files below `dir`.
+fn files_in(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_in(&path));
+        }
+        files.insert(path.clone(), fs::read(path).unwrap_or_default());
+    }
+    files
+}
+
+#[test]
+fn help_lists_options() {
+    let (code, help) = run_in(Path::new("."), "--help");
+
+    assert_eq!(code, Some(0));
+    expect_file!["golden/help.txt"].assert_eq(&help);
+}
+
+/// Regression: `--join :7481` got advice about TLS.
+#[test]
+fn invalid_flags_exit_with_2_and_create_nothing() {
+    let dir = TempDir::new().unwrap();
+    let mut errors = String::new();
+
+    for flags in [
+        "--join :7481",
+        "--join 10.0.0.1:7482",
+        "--listen 10.0.0.1:7481",
+        "--http-listen 10.0.0.1:7483",
+        "--peer-listen 10.0.0.1:7482",
+        "--advertise 0.0.0.0:7482 --insecure",
+        "--client-advertise 0.0.0.0:7481",
+        "--tls-cert node.pem",
+        "--id 0",
+        "--log-level loud",
+    ] {
+        let (code, output) = run_in(dir.path(), flags);
+        assert_eq!(code, Some(2), "{flags}: {output}");
+        errors += &format!("{flags}\n{}\n\n", output.lines().next().unwrap());
+    }
+
+    expect_file!["golden/usage_errors.txt"].assert_eq(&errors);
+    assert!(files_in(dir.path()).is_empty());
+}
+
+#[test]
+fn failed_start_exits_with_1_and_names_the_flag() {
+    let dir = TempDir::new().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = listener.local_addr().unwrap();
+    let free = "--listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
+
+    for (flags, part) in [
+        (format!("--listen {taken}"), "give --listen a free port"),
+        (
+            format!("--http-listen {taken}"),
+            "--http-listen a free port",
+        ),
+        (format!("--peer-listen {taken}"), "pass a free port"),
+        ("--tls-ca a --tls-cert b --tls-key c".to_owned(), "--tls-ca"),
+    ] {
+        let (code, output) = run_in(dir.path(), &format!("{free} {flags}"));
+        assert!(code == Some(1) && output.contains(part), "{output}");
+    }
+}
+
+/// Regression: the only evidence was "frame with invalid size".
+#[test]
+fn seed_that_is_a_redis_port_gets_advice_about_the_peer_port() {
+    let cluster = Cluster::single("");
+    let joiner = cluster.start(2, &format!("--join {}", cluster.nodes[0].redis));
+
+    joiner.process.wait_for_text("must be the peer port");
+}
+
+#[test]
+fn flag_overrides_its_variable() {
+    let dir = TempDir::new().unwrap();
+    let [from_flag, from_variable] = [(); 2].map(|()| free_address());
+
+    let mut command = command(PROGRAM);
+    command.args(["--listen", &from_flag]).envs([
+        ("RAFT_ROCKS_LISTEN", from_variable.as_str()),
+        ("RAFT_ROCKS_DIR", dir.path().join("own").to_str().unwrap()),
+        ("RAFT_ROCKS_PEER_LISTEN", "127.0.0.1:0"),
+        ("RAFT_ROCKS_HTTP_LISTEN", "off"),
+        ("RAFT_ROCKS_AWAIT_INVITATION", "true"),
+    ]);
+    let process = Process::start(&mut command, &dir.path().join("log")).unwrap();
+    process.wait_for_text("it has no cluster yet");
+
+    let replies = exchange(&from_flag, b"PING\r\nQUIT\r\n");
+    assert_eq!(replies.as_deref(), Some("+PONG\r\n+OK\r\n"));
+    assert!(TcpStream::connect(from_variable).is_err());
+    assert!(dir.path().join("own/db").exists());
+    assert!(!process.log().contains("status page"));
+}
+
+#[test]
+fn systemd_unit_sets_only_variables_of_flags() {
+    let unit = include_str!("../../deploy/raft-rocks-server.service");
+    let manual = include_str!("../../README.md");
+    let (_, help) = run_in(Path::new("."), "--help");
+
+    let lines = unit.lines().chain(manual.lines());
+    let lines = lines.map(|line| line.trim_start_matches("Environment="));
+    let settings = Vec::from_iter(lines.filter_map(|line| line.strip_prefix("RAFT_ROCKS_")));
+
+    assert!(settings.len() > 5, "{settings:?}");
+    for setting in settings {
+        let (name, _) = setting.split_once('=').unwrap();
+        let flag = format!("--{} <", name.to_lowercase().replace('_', "-"));
+        assert!(help.contains(&flag), "{setting}");
+    }
+}
+
+#[test]
+fn signals_shut_down_gracefully() {
+    let mut cluster = Cluster::of(2, "");
+    let mut waiting = cluster.start(3, "--await-invitation");
+    until_reply(&cluster.nodes[0], "SET k v", "+OK\r\n");
+
+    let [first, second] = &mut cluster.nodes[..] else {
+        unreachable!();
+    };
+    for (node, signal) in [
+        (&mut *first, Signal::SIGTERM),
+        (&mut *second, Signal::SIGINT),
+        (&mut waiting, Signal::SIGTERM),
+    ] {
+        let _idle = [&node.redis, &node.http].map(|port| TcpStream::connect(port).unwrap());
+        node.process.signal(signal).unwrap();
+        assert!(node.process.wait().success());
+    }
+
+    first.restart("");
+    second.restart("");
+    until_reply(second, "GET k", &bulk("v"));
+}
+
+#[test]
+fn directory_of_the_former_server_is_refused_unchanged() {
+    let dir = TempDir::new().unwrap();
+    let mut options = StoreOptions::default();
+    options.column_families = vec!["kv".to_owned()];
+    options.reserve_bytes = Some(0);
+
+    fs::create_dir(dir.path().join("data")).unwrap();
+    fs::write(dir.path().join("data/member-rocksdb"), "").unwrap();
+    drop(RaftStore::create(dir.path().join("data/store"), options).unwrap());
+    let before = files_in(dir.path());
+
+    // The second directory is like a restored backup.
+    for flags in ["--dir data", "--dir data/store"] {
+        let (code, output) = run_in(dir.path(), flags);
+        assert!(
+            code == Some(1) && output.contains("earlier version"),
+            "{output}"
+        );
+    }
+    assert!(files_in(dir.path()) == before);
+}
