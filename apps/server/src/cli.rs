@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -12,6 +13,9 @@ use crate::instance;
 
 /// The exit code after invalid flags, as in clap. The systemd unit does not restart after it.
 const USAGE_EXIT_CODE: u8 = 2;
+
+/// Is enough for the connections of all three ports, and for the store's files.
+const OPEN_FILES: u64 = 8192;
 
 /// The upper bounds of the buckets of all histograms, in seconds.
 const BUCKETS: [f64; 12] = [
@@ -31,6 +35,10 @@ pub fn main() -> ExitCode {
         .filter_level(config.log_level)
         .format_timestamp_millis()
         .init();
+
+    if let Err(error) = raise_limit_of_files() {
+        log::warn!("cannot raise the limit of open files: {error}");
+    }
 
     match run(config) {
         Ok(()) => ExitCode::SUCCESS,
@@ -52,6 +60,17 @@ fn run(config: Config) -> anyhow::Result<()> {
     // Dropping the runtime would wait for a thread that hangs on the disk.
     runtime.shutdown_background();
     result
+}
+
+/// Under the usual limit of 1,024, connections could take the last descriptor. The store stops if
+/// it cannot open a file.
+fn raise_limit_of_files() -> nix::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(
+        Resource::RLIMIT_NOFILE,
+        OPEN_FILES.max(soft).min(hard),
+        hard,
+    )
 }
 
 /// Collects the metrics of the store, the node and the runtime. The server adds none of its own.

@@ -26,7 +26,7 @@ const OFF: &str = "off";
     version,
     args_override_self = true,
     after_help = "Every option has a variable, such as RAFT_ROCKS_PEER_LISTEN for --peer-listen. \
-                  A flag overrides its variable."
+                  That of a switch is `true` or `false`. A flag overrides its variable."
 )]
 pub struct Config {
     /// Number of the node in its cluster [default: from the certificate, or an unused one]
@@ -79,7 +79,7 @@ pub struct Config {
     pub alone_when_removed: bool,
 
     /// Replace the lost cluster CLUSTER by a new one, which has the data of the node ID
-    #[arg(long, value_name = "CLUSTER/ID")]
+    #[arg(long, value_name = "CLUSTER/ID", value_parser = survivor)]
     pub force_new_cluster: Option<String>,
 
     /// When an acknowledged write survives a power failure
@@ -312,9 +312,16 @@ fn address_or_off(text: &str) -> Result<String, String> {
 }
 
 fn seed(text: &str) -> Result<String, String> {
-    address(text).map_err(|advice| {
+    address(text.trim()).map_err(|advice| {
         format!("{advice} with the peer port of a node (its --peer-listen), such as 127.0.0.1:7482")
     })
+}
+
+fn survivor(text: &str) -> Result<String, &'static str> {
+    match text.split_once('/') {
+        Some((_, id)) if id.parse::<u64>().is_ok() => Ok(text.to_owned()),
+        _ => Err("give the id of the lost cluster, a slash, and the id of the survivor"),
+    }
 }
 
 fn log_level(text: &str) -> Result<log::LevelFilter, &'static str> {

@@ -21,6 +21,7 @@ use hyper_util::service::TowerToHyperService;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use tokio_io_timeout::TimeoutStream;
 use tokio_util::sync::CancellationToken;
 
 use self::error::{ApiError, complete_redirect};
@@ -28,7 +29,7 @@ use crate::kv::VALUE_BYTES_MAX;
 use crate::port::{self, Limit};
 use crate::service::Service;
 
-/// The timeout of the headers of a request, and then of the rest.
+/// The timeout of the headers of a request, of the rest, and of each write of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const LIMIT: Limit = Limit {
@@ -49,10 +50,14 @@ pub async fn serve(
 }
 
 async fn serve_connection(stream: TcpStream, router: Router, stop: CancellationToken) {
+    let mut stream = TimeoutStream::new(stream);
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT));
+    let stream = TokioIo::new(Box::pin(stream));
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+        .serve_connection(stream, TowerToHyperService::new(router));
     let mut connection = std::pin::pin!(connection);
 
     // A failed connection concerns only its client.

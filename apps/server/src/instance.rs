@@ -52,6 +52,9 @@ pub async fn run(
             // A replaced store is out of date, so it never continues alone.
             ErrorKind::Removed | ErrorKind::Replaced => {
                 log::warn!("shutting down: {cause}");
+                if config.starts_alone() {
+                    log::warn!("add --await-invitation, or an empty node creates its own cluster");
+                }
                 return Ok(());
             }
             _ => return Err(cause).context("the node has stopped"),

@@ -52,9 +52,6 @@ impl Port {
 }
 
 /// The number of connections that a port serves at a time.
-///
-/// The limits of both ports leave a quarter of the usual 1,024 file descriptors to the store, which
-/// stops if it cannot open a file.
 pub struct Limit {
     pub connections: usize,
     /// The response to any further client.

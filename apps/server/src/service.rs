@@ -28,7 +28,7 @@ pub type Result<T, E = RequestError> = std::result::Result<T, E>;
 pub enum RequestError {
     #[error("this node serves no requests: {}", describe_phase(*.0))]
     NotRunning(Phase),
-    #[error("this node does not lead; ask node {number}")]
+    #[error("this node does not lead; ask node {number}, which `GET /cluster` lists")]
     NotLeader { number: u64, addresses: Addresses },
     /// The text is that of finn, whose clients look for it.
     #[error("leader not known")]
@@ -175,7 +175,7 @@ impl Service {
         self.check_is_responsible()?;
 
         let address = match self.find(&newcomer.name) {
-            Ok(number) => self.peer_address_of(number)?,
+            Ok(number) => self.peer_address_of(number, newcomer.is_voter)?,
             Err(RequestError::UnknownMember(_)) => newcomer.name,
             Err(error) => return Err(error),
         };
@@ -183,8 +183,7 @@ impl Service {
         // The runtime would keep trying a wrong address until the timeout.
         if let Err(error) = AdminClient::connect(&address, self.tls.as_ref()).await {
             return Err(RequestError::Invalid(format!(
-                "{error}; start the new node with --await-invitation, and give its peer port \
-                 (--peer-listen)"
+                "{error}; start the new node with --await-invitation, and give its --peer-listen"
             )));
         }
 
@@ -227,9 +226,13 @@ impl Service {
         }
     }
 
-    fn peer_address_of(&self, number: u64) -> Result<String> {
+    /// Returns the address of a member that is added again. That cannot take its vote away.
+    fn peer_address_of(&self, number: u64, is_voter: bool) -> Result<String> {
         let mut members = self.status()?.members.into_iter();
         match members.rfind(|member| member.number == number) {
+            Some(member) if member.is_voter && !is_voter => Err(RequestError::Invalid(format!(
+                "node {number} is a voter, and cannot become a learner; remove it first"
+            ))),
             Some(member) => Ok(member.address),
             None => Err(RequestError::UnknownMember(number.to_string())),
         }

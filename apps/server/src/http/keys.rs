@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::StatusCode;
-use axum::http::header::{IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
 use axum::http::request::Parts;
 use axum::response::IntoResponse;
 use bytes::Bytes;
@@ -21,11 +21,13 @@ impl<S: Sync> FromRequestParts<S> for Key {
     type Rejection = ApiError;
 
     async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Key, ApiError> {
-        // Ignoring a condition or an expiry would do something else than the client has asked for.
-        let headers = &request.headers;
-        let is_conditional = headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH);
-        if is_conditional || request.uri.query().is_some() {
-            let text = "a key takes no parameters and no conditions; encode a ? in it as %3F";
+        // Ignoring a range, a condition or an expiry would change the meaning of the request.
+        let unsupported = [CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH];
+        let has_unsupported = unsupported
+            .iter()
+            .any(|name| request.headers.contains_key(name));
+        if has_unsupported || request.uri.query().is_some() {
+            let text = "a key takes no parameters, ranges or conditions; encode a ? in it as %3F";
             return Err(ApiError::new(StatusCode::BAD_REQUEST, text));
         }
 

@@ -16,8 +16,10 @@ pub enum Command {
     Read(Read),
     Admin(Admin),
     Hello(Option<Protocol>),
-    Quit,
-    Multi,
+    BeginTransaction,
+    EndTransaction,
+    /// Ends the connection after this reply.
+    Close(Reply),
     /// A command that needs no state, or an invalid one.
     Constant(Reply),
 }
@@ -74,10 +76,15 @@ fn parse_other(name: &str, arguments: &[Bytes]) -> Command {
         ("PING", _, []) => Command::Constant(Reply::Status("PONG")),
         // `redis-cli --pipe` ends with ECHO.
         ("PING" | "ECHO", _, [message]) => Command::Constant(Reply::Bulk(message.clone())),
-        ("QUIT", ..) => Command::Quit,
-        ("MULTI", ..) => Command::Multi,
+        ("QUIT", ..) => Command::Close(Reply::OK),
+        ("MULTI", ..) => Command::BeginTransaction,
+        ("EXEC" | "DISCARD", ..) => Command::EndTransaction,
 
         ("HELLO", None, _) => Command::Hello(None),
+        // Some clients add the name of the connection.
+        ("HELLO", _, [version, option, _]) if keyword(option) == "SETNAME" => {
+            parse_other(name, std::slice::from_ref(version))
+        }
         ("HELLO", Some("2"), [_]) => Command::Hello(Some(Protocol::Resp2)),
         ("HELLO", Some("3"), [_]) => Command::Hello(Some(Protocol::Resp3)),
         ("HELLO", _, [_]) => Command::Constant(Reply::Error("NOPROTO give 2 or 3".to_owned())),

@@ -5,19 +5,19 @@
 //!
 //! Invariants:
 //! 1. Commands take effect in their order, and each gets one reply, until the connection closes.
-//! 2. If the node fails a read or a write, the rest of the batch is not executed. Each command could
+//! 2. If the node fails a read or a write, those that wait behind it are not executed. Each could
 //!    otherwise wait for its own timeout, and take effect long after its client has given up.
 //! 3. The memory is limited to one request, one batch and [`OUTPUT_BYTES_MAX`], plus one reply.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::command::{Command, parse};
@@ -37,9 +37,29 @@ const OUTPUT_BYTES_MAX: usize = 8 << 20;
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a closing connection discards input.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause in the input that ends a failed pipeline.
+const PIPELINE_PAUSE: Duration = Duration::from_millis(10);
+/// The longest time for which a failure affects later input, because some clients never pause.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause in the input that ends a transaction without `EXEC`.
+const TRANSACTION_PAUSE: Duration = Duration::from_millis(500);
 
-const NO_TRANSACTIONS: &str = "this server has no transactions, and has executed nothing after \
-                               MULTI; with redis-py, use pipeline(transaction=False)";
+const NO_TRANSACTIONS: &str = "this server has no transactions, so it refuses this one and closes \
+                               the connection; with redis-py, use pipeline(transaction=False)";
+
+enum State {
+    Serving,
+    /// The node has failed a command, and the rest of its pipeline gets `refusal`.
+    Failed {
+        refusal: Reply,
+        since: Instant,
+    },
+    /// All commands are refused until the transaction ends. If the connection closed at once,
+    /// redis-cli would connect again, and send the rest as ordinary commands.
+    InTransaction,
+    /// The connection ends after this batch.
+    Closing,
+}
 
 pub struct Connection {
     stream: TcpStream,
@@ -52,8 +72,7 @@ pub struct Connection {
     batch: VecDeque<Command>,
     /// The view of the current run of reads.
     view: Option<View>,
-    /// Whether the connection ends after this batch.
-    is_closing: bool,
+    state: State,
 }
 
 impl Connection {
@@ -67,7 +86,7 @@ impl Connection {
             output: BytesMut::new(),
             batch: VecDeque::new(),
             view: None,
-            is_closing: false,
+            state: State::Serving,
         }
     }
 
@@ -80,7 +99,7 @@ impl Connection {
     async fn serve(&mut self) -> io::Result<()> {
         let mut decoder = Decoder::default();
 
-        while !self.is_closing && self.receive().await? {
+        while !matches!(self.state, State::Closing) && self.receive().await? {
             self.decode_batch(&mut decoder);
 
             while let Some(command) = self.batch.pop_front() {
@@ -88,25 +107,48 @@ impl Connection {
                 self.send_until(OUTPUT_BYTES_MAX).await?;
             }
             self.view = None;
+            self.end_failure().await;
         }
 
         self.close().await
     }
 
-    /// Sends replies until more input arrives. Returns `false` at its end, or at the node's stop.
+    /// Sends replies until more input arrives. Returns `false` at its end, at the node's stop, and
+    /// after a pause in a transaction.
     async fn receive(&mut self) -> io::Result<bool> {
+        let is_in_transaction = matches!(self.state, State::InTransaction);
         let (reader, mut writer) = self.stream.split();
         let mut reader = reader.take(READ_BYTES as u64);
+
+        free_if_empty(&mut self.input);
         self.input.reserve(READ_BYTES);
 
         loop {
+            free_if_empty(&mut self.output);
+
             tokio::select! {
                 // Sending comes first, because it reveals a client that has gone.
                 biased;
                 sent = writer.write_buf(&mut self.output), if !self.output.is_empty() => sent?,
                 () = self.stop.cancelled() => return Ok(false),
                 received = reader.read_buf(&mut self.input) => return Ok(received? > 0),
+                () = sleep(TRANSACTION_PAUSE), if is_in_transaction => return Ok(false),
             };
+        }
+    }
+
+    /// Serves again unless the failed pipeline continues. The last replies are not sent yet, so a
+    /// client that waits for them cannot have sent its next attempt.
+    async fn end_failure(&mut self) {
+        let State::Failed { since, .. } = self.state else {
+            return;
+        };
+
+        let has_paused = timeout(PIPELINE_PAUSE, self.stream.peek(&mut [0]))
+            .await
+            .is_err();
+        if has_paused || since.elapsed() > FAILURE_TIMEOUT {
+            self.state = State::Serving;
         }
     }
 
@@ -116,8 +158,7 @@ impl Connection {
                 Ok(Some(words)) => self.batch.extend(parse(&words)),
                 Ok(None) => return,
                 Err(error) => {
-                    self.batch.push_back(Command::Constant(Reply::error(error)));
-                    self.is_closing = true;
+                    self.batch.push_back(Command::Close(Reply::error(error)));
                     return;
                 }
             }
@@ -129,7 +170,7 @@ impl Connection {
             self.view = None;
         }
 
-        match command {
+        match self.refuse_by_state(command) {
             Command::Write(write) => self.write(write).await,
             Command::Read(read) => match self.read(read).await {
                 Ok(reply) => self.reply(&reply),
@@ -141,12 +182,24 @@ impl Connection {
             },
             Command::Hello(protocol) => self.hello(protocol),
             Command::Constant(reply) => self.reply(&reply),
-            Command::Quit => {
-                self.reply(&Reply::OK);
-                self.batch.clear();
-                self.is_closing = true;
+            Command::BeginTransaction => {
+                self.reply(&Reply::error(NO_TRANSACTIONS));
+                self.state = State::InTransaction;
             }
-            Command::Multi => self.refuse_transaction(),
+            Command::EndTransaction => self.close_after(&Reply::error(NO_TRANSACTIONS)),
+            Command::Close(reply) => self.close_after(&reply),
+        }
+    }
+
+    /// Returns `command`, or its refusal if the state does not allow it.
+    fn refuse_by_state(&self, command: Command) -> Command {
+        match (&self.state, &command) {
+            (_, Command::EndTransaction | Command::Close(_)) => command,
+            (State::InTransaction, _) => Command::Constant(Reply::error(NO_TRANSACTIONS)),
+            (State::Failed { refusal, .. }, Command::Write(_) | Command::Read(_)) => {
+                Command::Constant(refusal.clone())
+            }
+            _ => command,
         }
     }
 
@@ -179,7 +232,7 @@ impl Connection {
         view.read(move |rows| read.execute(rows)).await
     }
 
-    /// Gives `error` to `count` commands, and refuses the later reads and writes of the batch.
+    /// Gives `error` to `count` commands, and refuses the later reads and writes of the pipeline.
     fn fail(&mut self, error: &RequestError, count: usize) {
         let reply = Reply::from(error);
         for _ in 0..count {
@@ -192,23 +245,14 @@ impl Connection {
             }
             _ => reply,
         };
-        for command in &mut self.batch {
-            if matches!(command, Command::Write(_) | Command::Read(_)) {
-                *command = Command::Constant(refusal.clone());
-            }
-        }
+        let since = Instant::now();
+        self.state = State::Failed { refusal, since };
     }
 
-    /// Closes the connection, so that no part of the transaction is applied. The commands that have
-    /// arrived with `MULTI` get its error too, because redis-py reports only that of `EXEC`.
-    fn refuse_transaction(&mut self) {
-        let refusal = Reply::error(NO_TRANSACTIONS);
-        self.reply(&refusal);
-
-        for command in &mut self.batch {
-            *command = Command::Constant(refusal.clone());
-        }
-        self.is_closing = true;
+    fn close_after(&mut self, reply: &Reply) {
+        self.reply(reply);
+        self.batch.clear();
+        self.state = State::Closing;
     }
 
     fn hello(&mut self, protocol: Option<Protocol>) {
@@ -237,7 +281,7 @@ impl Connection {
     /// Sends the last replies. The system resets a connection that is closed with unread input, and
     /// the client could then lose them, so the rest of a refused request is discarded first.
     async fn close(&mut self) -> io::Result<()> {
-        let has_unread_input = self.is_closing;
+        let has_unread_input = matches!(self.state, State::Closing);
         let (mut reader, mut writer) = self.stream.split();
 
         let send = async {
@@ -253,5 +297,12 @@ impl Connection {
 
         let (sent, ()) = tokio::join!(timeout(SEND_TIMEOUT, send), discard);
         sent?
+    }
+}
+
+/// Keeps an idle connection from holding the memory of its largest request or reply.
+fn free_if_empty(buffer: &mut BytesMut) {
+    if buffer.is_empty() {
+        *buffer = BytesMut::new();
     }
 }

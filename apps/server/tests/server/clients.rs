@@ -11,7 +11,7 @@ use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_work_ends;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, PROGRAM};
+use crate::harness::{Cluster, PROGRAM, assert_reply};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/server/clients");
 /// The place of Debian's libraries for Go.
@@ -72,6 +72,23 @@ fn redis_cli_works() {
     );
     let output = output_of(Command::new("sh").args(["-ec", &script]));
     assert_eq!(output, "OK\nblue\n1\nerrors: 0, replies: 2\n3\n");
+}
+
+/// Regression: redis-cli 7.0 connects again after a close, and sent the rest of the transaction.
+#[test]
+fn redis_cli_applies_no_part_of_a_transaction() {
+    if !is_installed("redis-cli", &["--version"]) {
+        return;
+    }
+    let cluster = Cluster::single("");
+    let node = &cluster.nodes[0];
+
+    let port = port_of(&node.redis);
+    let script = format!("printf 'MULTI\\nINCR a\\nINCR b\\nEXEC\\n' | redis-cli -p {port}");
+    let output = output_of(Command::new("sh").args(["-ec", &script]));
+
+    assert_reply(node, "KEYS *", "*0\r\n");
+    assert!(output.contains("no transactions"), "{output}");
 }
 
 #[test]

@@ -26,7 +26,9 @@ fn increment(node: &Server, times: usize) -> Vec<usize> {
     for _ in 0..times {
         stream.write_all(b"INCR n\r\n").unwrap();
         let reply = replies.next().unwrap().unwrap();
-        sums.push(reply.trim_start_matches(':').parse().expect(&reply));
+
+        assert!(reply.starts_with(':'), "{reply}");
+        sums.push(reply[1..].parse().unwrap());
     }
     sums
 }
@@ -201,22 +203,55 @@ fn only_consistency_low_reads_without_a_majority() {
     until_reply(node, "GET k", &bulk("v"));
 }
 
-/// Each of these commands would take seconds to fail, and the test would time out.
+/// Regression: each 64 KiB of a pipeline got a new timeout, so an abandoned `SET` could overwrite a
+/// later one.
 #[test]
 fn rest_of_a_pipeline_is_not_executed_after_a_failure() {
     let mut cluster = Cluster::of(2, DEFAULT_TICK);
     cluster.nodes[1].process.kill();
 
-    let lines = "INCR n\r\nGET n\r\n".repeat(100);
+    let lines = format!("INCR n\r\nGET {}\r\n", "k".repeat(4000)).repeat(20);
     let replies = cluster.nodes[0].ask(&lines).unwrap();
-    let errors = replies.lines().filter(|reply| reply.starts_with("-ERR"));
-    assert_eq!(errors.count(), 200);
-    assert!(replies.matches("the outcome is unknown").count() <= 1);
+    let replies = Vec::from_iter(replies.lines());
+
+    // A second attempt would find no leader, while the first has an unknown outcome.
+    assert!(replies[0].starts_with("-ERR") && replies[1].starts_with("-ERR"));
+    assert_eq!(replies[1..], [replies[1]; 39]);
+    assert!(!replies[1].contains("the outcome is unknown"));
 
     cluster.nodes[1].restart("");
     cluster.nodes[0].wait_until_ready();
     let sum = cluster.nodes[0].ask("INCR n").unwrap();
     assert!(sum == ":1\r\n" || sum == ":2\r\n", "{sum}");
+}
+
+#[test]
+fn connection_serves_again_after_a_failure() {
+    let cluster = Cluster::of(1, "");
+    let waiting = cluster.start(2, "--await-invitation");
+
+    let mut stream = TcpStream::connect(&waiting.redis).unwrap();
+    let mut replies = BufReader::new(stream.try_clone().unwrap()).lines();
+    let mut increment = || {
+        stream.write_all(b"INCR n\r\n").unwrap();
+        replies.next().unwrap().unwrap()
+    };
+    assert!(increment().starts_with("-ERR"));
+
+    let addition = format!("RAFTADDPEER {}", waiting.peer);
+    assert_reply(&cluster.nodes[0], &addition, "+OK\r\n");
+    waiting.wait_until_ready();
+    assert_eq!(increment(), ":1");
+}
+
+/// The runtime's advice, an empty directory, would give this node a cluster of its own.
+#[test]
+fn removed_node_without_seeds_is_told_to_await_an_invitation() {
+    let cluster = Cluster::of(2, "");
+    let first = &cluster.nodes[0];
+
+    first.ask("RAFTREMOVEPEER 1");
+    first.process.wait_for_text("add --await-invitation");
 }
 
 #[test]

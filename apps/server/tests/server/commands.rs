@@ -73,7 +73,7 @@ fn commands_of_connecting_clients_are_answered() {
 
     let version_2 = node.ask("HELLO\r\nGET absent").unwrap();
     assert!(version_2.starts_with("*8\r\n") && version_2.ends_with("$-1\r\n"));
-    let version_3 = node.ask("HELLO 3\r\nGET absent").unwrap();
+    let version_3 = node.ask("HELLO 3 SETNAME a\r\nGET absent").unwrap();
     assert!(version_3.starts_with("%4\r\n") && version_3.ends_with("\r\n_\r\n"));
 }
 
@@ -122,7 +122,8 @@ fn multi_and_quit_end_the_connection_before_later_commands() {
 
     // Most of this transaction arrives after the refusal.
     let long = format!("MULTI\r\n{}EXEC\r\n", "SET inside 1\r\n".repeat(20_000));
-    assert!(!send(&long).contains("+OK"));
+    assert_eq!(send(&long).matches("transaction=False").count(), 20_002);
+    assert!(send("MULTI\r\n").starts_with("-ERR"));
 
     assert_eq!(send("QUIT\r\nSET after 1\r\n"), "+OK\r\n");
     assert_reply(node, "KEYS *", &array(&["before"]));

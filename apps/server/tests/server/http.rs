@@ -47,8 +47,10 @@ fn invalid_requests_change_nothing() {
     ] {
         assert_eq!(http(node, request, body).status, status, "{request}");
     }
-    let conditional = http_with_headers(node, "PUT /kv/k", &["If-None-Match: *"], "v");
-    assert_eq!(conditional.status, 400);
+    for header in ["If-None-Match: *", "Content-Range: bytes 1-1/2"] {
+        let response = http_with_headers(node, "PUT /kv/k", &[header], "v");
+        assert_eq!(response.status, 400, "{header}");
+    }
 
     assert_reply(node, "KEYS *", "*0\r\n");
     assert_eq!(member_ids(node), [1]);
@@ -134,6 +136,7 @@ fn raftaddpeer_promotes_a_learner() {
 
     assert_reply(member, &format!("RAFTADDPEER {}", learner.redis), "+OK\r\n");
     until_blocking("a voter", || (role() == "follower").then_some(()));
+    assert_eq!(http(member, "POST /cluster/members", &addition).status, 400);
 }
 
 #[test]

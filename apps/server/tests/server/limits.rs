@@ -83,6 +83,43 @@ fn replies_to_a_pipeline_take_bounded_memory() {
     }
 }
 
+/// Regression: each connection kept the buffer of its largest replies.
+#[test]
+fn idle_connections_free_their_buffers() {
+    let cluster = Cluster::single("");
+    let node = &cluster.nodes[0];
+    let value = "v".repeat(MIB);
+    node.ask(&array(&["SET", "k", &value]));
+    let before = peak_memory(node);
+
+    let mut replies = vec![0; 7 * bulk(&value).len()];
+    let mut idle = Vec::new();
+    for _ in 0..40 {
+        let mut stream = TcpStream::connect(&node.redis).unwrap();
+        stream.write_all(&b"GET k\r\n".repeat(7)).unwrap();
+        stream.read_exact(&mut replies).unwrap();
+        idle.push(stream);
+    }
+
+    if let Some((before, after)) = before.zip(peak_memory(node)) {
+        assert!(after - before < 150 * MIB, "from {before} to {after}");
+    }
+}
+
+/// Regression: such clients kept their places forever, and so made `/livez` fail.
+#[test]
+fn http_client_that_does_not_read_is_disconnected() {
+    let cluster = Cluster::single("");
+    let node = &cluster.nodes[0];
+    node.ask(&array(&["SET", "k", &"v".repeat(MIB)]));
+
+    let mut stream = TcpStream::connect(&node.http).unwrap();
+    let request = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    stream.write_all(&request.repeat(64)).unwrap();
+
+    until_blocking("the end of the connection", || stream.write(b"\n").err());
+}
+
 #[test]
 fn keys_refuses_an_oversized_reply() {
     let cluster = Cluster::single("");

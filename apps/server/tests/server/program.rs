@@ -59,6 +59,7 @@ fn invalid_flags_exit_with_2_and_create_nothing() {
         "--client-advertise 0.0.0.0:7481",
         "--tls-cert node.pem",
         "--id 0",
+        "--force-new-cluster blue",
         "--log-level loud",
     ] {
         let (code, output) = run_in(dir.path(), flags);
@@ -139,6 +140,24 @@ fn systemd_unit_sets_only_variables_of_flags() {
         let flag = format!("--{} <", name.to_lowercase().replace('_', "-"));
         assert!(help.contains(&flag), "{setting}");
     }
+}
+
+/// Regression: connections to the peer port took the descriptors that the store needed.
+#[test]
+#[cfg(target_os = "linux")]
+fn program_raises_its_limit_of_open_files() {
+    let dir = TempDir::new().unwrap();
+    let flags = "--listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --http-listen off --reserve-mib 0";
+    let script = format!("ulimit -Sn 1024; ulimit -Hn 2048; exec \"$0\" {flags}");
+
+    let mut shell = command("sh");
+    shell.current_dir(&dir).args(["-ec", &script, PROGRAM]);
+    let process = Process::start(&mut shell, &dir.path().join("log")).unwrap();
+    process.wait_for_text("ready for clients");
+
+    let limits = fs::read_to_string(format!("/proc/{}/limits", process.pid())).unwrap();
+    let files = limits.lines().find(|line| line.contains("open files"));
+    assert_eq!(files.unwrap().matches("2048").count(), 2, "{limits}");
 }
 
 #[test]
