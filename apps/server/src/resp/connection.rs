@@ -46,6 +46,7 @@ const TRANSACTION_PAUSE: Duration = Duration::from_millis(500);
 
 const NO_TRANSACTIONS: &str = "this server has no transactions, so it refuses this one and closes \
                                the connection; with redis-py, use pipeline(transaction=False)";
+const NO_MULTI: &str = "this connection has had no MULTI, so its commands were executed one by one";
 
 enum State {
     Serving,
@@ -186,15 +187,22 @@ impl Connection {
                 self.reply(&Reply::error(NO_TRANSACTIONS));
                 self.state = State::InTransaction;
             }
-            Command::EndTransaction => self.close_after(&Reply::error(NO_TRANSACTIONS)),
-            Command::Close(reply) => self.close_after(&reply),
+            Command::EndTransaction => self.reply(&Reply::error(NO_MULTI)),
+            Command::Close(reply) => {
+                self.reply(&reply);
+                self.batch.clear();
+                self.state = State::Closing;
+            }
         }
     }
 
     /// Returns `command`, or its refusal if the state does not allow it.
     fn refuse_by_state(&self, command: Command) -> Command {
         match (&self.state, &command) {
-            (_, Command::EndTransaction | Command::Close(_)) => command,
+            (_, Command::Close(_)) => command,
+            (State::InTransaction, Command::EndTransaction) => {
+                Command::Close(Reply::error(NO_TRANSACTIONS))
+            }
             (State::InTransaction, _) => Command::Constant(Reply::error(NO_TRANSACTIONS)),
             (State::Failed { refusal, .. }, Command::Write(_) | Command::Read(_)) => {
                 Command::Constant(refusal.clone())
@@ -247,12 +255,6 @@ impl Connection {
         };
         let since = Instant::now();
         self.state = State::Failed { refusal, since };
-    }
-
-    fn close_after(&mut self, reply: &Reply) {
-        self.reply(reply);
-        self.batch.clear();
-        self.state = State::Closing;
     }
 
     fn hello(&mut self, protocol: Option<Protocol>) {

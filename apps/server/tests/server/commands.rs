@@ -107,6 +107,18 @@ fn consecutive_writes_share_a_log_entry() {
     assert!(last_index().unwrap() < 10);
 }
 
+/// Regression: a client that had connected again within its transaction was told at `EXEC` that the
+/// transaction was refused, although the commands on the new connection had been applied.
+#[test]
+fn exec_without_multi_says_that_earlier_commands_were_executed() {
+    let cluster = Cluster::single("");
+
+    let replies = cluster.nodes[0].ask("INCR n\r\nEXEC\r\nGET n").unwrap();
+
+    assert!(replies.contains("executed one by one"), "{replies}");
+    assert!(replies.ends_with(&bulk("1")), "{replies}");
+}
+
 #[test]
 fn multi_and_quit_end_the_connection_before_later_commands() {
     let cluster = Cluster::single("");
