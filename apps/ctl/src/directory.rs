@@ -11,7 +11,7 @@ use anyhow::{Result, bail, ensure};
 use nix::unistd::{Uid, User};
 use raft_rocks::tools::{Contents, classify};
 
-/// Refuses a directory without a store, unless its folder `store` has one, which then replaces it.
+/// Refuses a directory without a store. If its folder `store` has one, sets `dir` to that folder.
 pub fn find_store(dir: &mut PathBuf) -> Result<()> {
     let contents = classify(dir)?;
     let inner_store = dir.join("store");

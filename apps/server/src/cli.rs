@@ -14,7 +14,7 @@ use crate::instance;
 /// The exit code after invalid flags, as in clap. The systemd unit does not restart after it.
 const USAGE_EXIT_CODE: u8 = 2;
 
-/// Is enough for the connections of all three ports, and for the store's files.
+/// The file descriptors that the connections of all three ports and the store's files may need.
 const OPEN_FILES: u64 = 8192;
 
 /// The upper bounds of the buckets of all histograms, in seconds.
@@ -62,15 +62,12 @@ fn run(config: Config) -> anyhow::Result<()> {
     result
 }
 
-/// Under the usual limit of 1,024, connections could take the last descriptor. The store stops if
-/// it cannot open a file.
+/// Raises the soft limit of open files. Under the usual limit of 1,024, connections could take the
+/// last descriptor, and the store stops if it cannot open a file.
 fn raise_limit_of_files() -> nix::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(
-        Resource::RLIMIT_NOFILE,
-        OPEN_FILES.max(soft).min(hard),
-        hard,
-    )
+    let raised = OPEN_FILES.max(soft).min(hard);
+    setrlimit(Resource::RLIMIT_NOFILE, raised, hard)
 }
 
 /// Collects the metrics of the store, the node and the runtime. The server adds none of its own.

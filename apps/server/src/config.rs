@@ -26,7 +26,7 @@ const OFF: &str = "off";
     version,
     args_override_self = true,
     after_help = "Every option has a variable, such as RAFT_ROCKS_PEER_LISTEN for --peer-listen. \
-                  That of a switch is `true` or `false`. A flag overrides its variable."
+                  For an option without a value, set it to `true` or `false`. A flag overrides its variable."
 )]
 pub struct Config {
     /// Number of the node in its cluster [default: from the certificate, or an unused one]

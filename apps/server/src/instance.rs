@@ -53,7 +53,10 @@ pub async fn run(
             ErrorKind::Removed | ErrorKind::Replaced => {
                 log::warn!("shutting down: {cause}");
                 if config.starts_alone() {
-                    log::warn!("add --await-invitation, or an empty node creates its own cluster");
+                    log::warn!(
+                        "to return with an empty directory, add --await-invitation; otherwise this \
+                         node would create a cluster of its own"
+                    );
                 }
                 return Ok(());
             }

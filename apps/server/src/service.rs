@@ -226,7 +226,8 @@ impl Service {
         }
     }
 
-    /// Returns the address of a member that is added again. That cannot take its vote away.
+    /// Returns the peer address of a member that a client adds again. Fails if the member is a voter
+    /// and the client asks for a learner, because the runtime would leave it a voter.
     fn peer_address_of(&self, number: u64, is_voter: bool) -> Result<String> {
         let mut members = self.status()?.members.into_iter();
         match members.rfind(|member| member.number == number) {

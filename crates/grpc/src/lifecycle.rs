@@ -121,6 +121,7 @@ async fn run(
             .await;
         }
     };
+
     let gauges = async {
         #[cfg(feature = "metrics")]
         shared
@@ -128,6 +129,7 @@ async fn run(
             .run_until_cancelled(crate::metrics::run(&shared, dir))
             .await;
     };
+
     let (close_result, ..) = tokio::join!(thread, background, certificates, port, gauges);
     shared.close_leader_channel();
 

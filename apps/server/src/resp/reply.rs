@@ -52,6 +52,7 @@ impl Reply {
             // An error can quote the client's input, and a line break would end it.
             Reply::Error(text) => put_line(out, '-', text.replace(['\r', '\n'], " ")),
             Reply::Integer(number) => put_line(out, ':', number),
+
             Reply::Bulk(bytes) => {
                 put_line(out, '$', bytes.len());
                 out.extend_from_slice(bytes);
@@ -61,6 +62,7 @@ impl Reply {
                 Protocol::Resp2 => put_line(out, '$', -1),
                 Protocol::Resp3 => put_line(out, '_', ""),
             },
+
             Reply::Array(items) => {
                 put_line(out, '*', items.len());
                 for item in items {
