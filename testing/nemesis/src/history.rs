@@ -102,6 +102,8 @@ pub struct Violation {
 #[derive(Clone, Copy, Default)]
 pub struct Counts {
     pub swaps: usize,
+    /// The swaps that a running node has answered with an unknown outcome.
+    pub unknown_swaps: u64,
     pub reads: usize,
     pub snapshots: u64,
     pub snapshot_messages: u64,
@@ -161,6 +163,9 @@ impl History {
         call.time.end = now;
         call.response = response;
 
+        if call.new_value.is_some() && call.response == Response::Unknown {
+            self.counts.unknown_swaps += 1;
+        }
         if call.has_succeeded() {
             match call.new_value {
                 Some(_) => self.counts.swaps += 1,

@@ -33,6 +33,7 @@ impl Summary {
 
         println!();
         self.print_total("swaps acknowledged", |counts| counts.swaps as u64);
+        self.print_total("swaps answered as unknown", |counts| counts.unknown_swaps);
         self.print_total("reads served", |counts| counts.reads as u64);
         self.print_total("snapshots installed", |counts| counts.snapshots);
 
