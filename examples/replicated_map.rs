@@ -125,6 +125,8 @@ pub(crate) enum Input {
     Line(String),
     /// A sync has ended, so `handle_readies` has work.
     Synced,
+    /// The process of this node has ended.
+    Dead(u64),
 }
 
 struct SyncWaker(SyncSender<Input>);
@@ -164,6 +166,7 @@ fn run(node: DurableNode<Map>, inputs: &Receiver<Input>) -> Result<()> {
             match input {
                 Input::Line(line) => lines.push(line),
                 Input::Synced => {}
+                Input::Dead(id) => server.node.report_dead(id),
                 Input::Message(envelope) => {
                     // Printing is enough: after a fatal error, `handle_readies` below fails too.
                     if let Err(error) = server.node.step(*envelope) {
@@ -345,19 +348,45 @@ fn is_closed(stream: &TcpStream) -> Result<bool> {
     Ok(!result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
 }
 
-/// Reads the messages of one connection, each prefixed with its length, and queues them as inputs.
+/// Serves one incoming connection. At its end, reports the sender if its process has ended too.
 fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut stream = BufReader::with_capacity(BUFFER_LEN, stream);
 
     let mut greeting = String::new();
-    (&mut stream).take(len_max).read_line(&mut greeting)?;
+    if (&mut stream).take(len_max).read_line(&mut greeting)? == 0 {
+        // The connection was a test by `is_dead`.
+        return Ok(());
+    }
     let (id, address) = greeting.trim_end().split_once(' ').ok_or("no greeting")?;
     let id = id.parse()?;
     if let Ok(mut named) = ADDRESSES.lock() {
         named.insert(id, address.to_owned());
     }
 
+    let result = read_messages(&mut stream, len_max, inputs);
+    if is_dead(address) {
+        inputs.send(Input::Dead(id))?;
+    }
+    result
+}
+
+/// Returns whether a port refuses connections. A dying process closes its sockets one by one, so
+/// this makes several attempts.
+fn is_dead(address: &str) -> bool {
+    for pause_ms in [2, 10, 50] {
+        #[expect(clippy::disallowed_methods, reason = "a closed port sends no event")]
+        thread::sleep(Duration::from_millis(pause_ms));
+        let connection = TcpStream::connect(address);
+        if connection.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Reads messages, each prefixed with its length, and queues them as inputs.
+fn read_messages(stream: &mut impl Read, len_max: u64, inputs: &SyncSender<Input>) -> Result<()> {
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
         let len = u32::from_be_bytes(prefix);

@@ -388,6 +388,17 @@ impl<M: StateMachine> DurableNode<M> {
         self.raw.report_unreachable(id);
     }
 
+    /// Reports that the process of a node has ended, for example because its port refuses
+    /// connections. Make the call after passing on the last message of that node.
+    ///
+    /// If that node was the leader, this one forgets it. The remaining voter with the lowest id
+    /// then campaigns at once, and each further one two ticks later. The call is optional, but
+    /// without it a new leader takes an election timeout. A wrong report causes no election unless
+    /// a majority has lost the leader.
+    pub fn report_dead(&mut self, id: u64) {
+        self.election.forget_leader(&mut self.raw.raft, id);
+    }
+
     /// Replaces the random election timeout by `ticks`, so that a test can repeat its run. Nodes
     /// with the same timeout can split their votes again and again.
     ///

@@ -71,3 +71,79 @@ fn votes_and_their_requests_leave_after_a_sync() {
     }
     assert_eq!(cluster.leader(), Some(2));
 }
+
+/// Stops node 1, and reports that to these nodes.
+fn kill_leader(cluster: &mut Cluster, informed: &[u64]) {
+    cluster.stop(1);
+    for id in informed {
+        cluster.node(*id).report_dead(1);
+    }
+    cluster.settle();
+}
+
+#[test]
+fn dead_leader_is_replaced_without_a_tick() {
+    let mut cluster = Cluster::new(5, Place::Memory);
+
+    kill_leader(&mut cluster, &[5, 4, 3, 2]);
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+#[test]
+fn early_campaign_is_repeated_for_a_voter_with_a_late_report() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    kill_leader(&mut cluster, &[2]);
+    assert_eq!(cluster.leader(), None);
+
+    cluster.node(3).report_dead(1);
+    cluster.tick(&[2], 1);
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+/// Node 2 lacks the last entry, and so cannot win.
+#[test]
+fn second_voter_campaigns_two_ticks_after_the_report() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[2]);
+    cluster.propose(1);
+    cluster.cut_off(&[]);
+    kill_leader(&mut cluster, &[2, 3]);
+
+    cluster.tick(&[2, 3], 1);
+    assert_eq!(cluster.leader(), None);
+
+    cluster.tick(&[2, 3], 1);
+    assert_eq!(cluster.node(3).leading_term(), Some(3));
+}
+
+#[test]
+fn early_campaign_ends_after_an_election_timeout() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    kill_leader(&mut cluster, &[2]);
+    cluster.tick(&[2], ELECTION_TICKS - 1);
+    assert!(cluster.take_traffic(3).messages >= ELECTION_TICKS as u64);
+
+    // Only the ordinary timeout asks once more.
+    cluster.tick(&[2], ELECTION_TICKS);
+    assert_eq!(cluster.take_traffic(3).messages, 1);
+}
+
+#[test]
+fn wrong_report_of_one_follower_changes_no_term() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+
+    for (reporter, reported) in [(2, 1), (3, 1), (1, 1), (2, 3), (2, 0)] {
+        cluster.node(reporter).report_dead(reported);
+        cluster.settle();
+        cluster.tick(&ALL, HEARTBEAT_TICKS);
+        assert_led_by(&mut cluster, 1, 2);
+
+        // The heartbeat has ended the campaign.
+        cluster.take_traffic(1);
+        cluster.tick(&[reporter], 1);
+        assert_eq!(cluster.take_traffic(1).messages, 0);
+        cluster.tick(&[1], HEARTBEAT_TICKS + 1);
+    }
+}

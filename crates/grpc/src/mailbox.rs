@@ -79,11 +79,20 @@ impl Reply {
     }
 }
 
+/// News from the network.
+pub(crate) enum Arrival {
+    Message(Box<Envelope>),
+    /// The process of the node with this Raft id has ended.
+    Dead(u64),
+}
+
 /// The queues of the node's thread.
 ///
 /// Invariants:
 /// 1. Each item has a reservation, which bounds the queues even while the thread hangs.
 /// 2. A closed mailbox stays empty, and tells each task that it has had no effect.
+/// 3. Arrivals keep their order. A message after the report of its sender's death would otherwise
+///    make that node the leader again.
 #[derive(Default)]
 pub(crate) struct Mailbox {
     state: Mutex<State>,
@@ -92,7 +101,7 @@ pub(crate) struct Mailbox {
 
 #[derive(Default)]
 struct State {
-    messages: Vec<(Envelope, Reservation)>,
+    arrivals: Vec<(Arrival, Reservation)>,
     tasks: VecDeque<(Task, Reply)>,
     /// Whether the `DurableNode` has called its waker since the last `wait` returned.
     is_woken: bool,
@@ -103,10 +112,10 @@ struct State {
 }
 
 impl Mailbox {
-    pub(crate) fn push_message(&self, envelope: Envelope, reservation: Reservation) {
+    pub(crate) fn push_arrival(&self, arrival: Arrival, reservation: Reservation) {
         let mut state = self.state.lock();
         if state.exit_result.is_none() {
-            state.messages.push((envelope, reservation));
+            state.arrivals.push((arrival, reservation));
             self.signal.notify_one();
         }
     }
@@ -123,13 +132,13 @@ impl Mailbox {
         self.signal.notify_one();
     }
 
-    /// Waits for any input or until `deadline`, and takes the queued messages. Tasks stay queued
+    /// Waits for any input or until `deadline`, and takes the queued arrivals. Tasks stay queued
     /// for `pop_task`. Returns `None` once the mailbox is closed.
     ///
     /// The thread counts as busy from the return of this call until its next call.
-    pub(crate) fn wait(&self, deadline: Instant) -> Option<Vec<(Envelope, Reservation)>> {
+    pub(crate) fn wait(&self, deadline: Instant) -> Option<Vec<(Arrival, Reservation)>> {
         let is_idle = |state: &mut State| {
-            state.messages.is_empty()
+            state.arrivals.is_empty()
                 && state.tasks.is_empty()
                 && !state.is_woken
                 && state.exit_result.is_none()
@@ -144,7 +153,7 @@ impl Mailbox {
 
         state.busy_since = Some(Instant::now());
         state.is_woken = false;
-        Some(std::mem::take(&mut state.messages))
+        Some(std::mem::take(&mut state.arrivals))
     }
 
     /// Takes the oldest task whose caller still waits, and discards the tasks before it.
@@ -163,12 +172,12 @@ impl Mailbox {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Tells the thread to end, drops the queued messages and fails the queued tasks. The first
+    /// Tells the thread to end, drops the queued arrivals and fails the queued tasks. The first
     /// call decides the exit result.
     pub(crate) fn close(&self, exit_result: Result<()>) {
         let mut state = self.state.lock();
         state.exit_result.get_or_insert(exit_result);
-        state.messages.clear();
+        state.arrivals.clear();
         let tasks = std::mem::take(&mut state.tasks);
         drop(state);
 

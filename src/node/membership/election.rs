@@ -3,6 +3,13 @@
 //! A campaign begins after an election timeout, or at the request of the application or of a leader
 //! that hands over. In each case it waits until the node has written and applied its log.
 //!
+//! # Dead leaders
+//!
+//! A follower refuses pre-votes for an election timeout after each message of its leader. If the
+//! transport reports that leader as dead, the follower forgets it, and begins an [`EarlyCampaign`].
+//! That is safe whether the report is right or not: a term begins only once a majority has lost the
+//! leader, and no read relies on a lease. etcd-io/raft calls the first step `ForgetLeader`.
+//!
 //! # Lost stores
 //!
 //! If a member loses its store and starts on a new one under the same id, it lacks entries that it
@@ -23,6 +30,9 @@ use crate::error::{Error, Result};
 use crate::node::guards;
 use crate::node::replication::followers::Followers;
 use crate::storage::RaftMachineStorage;
+
+/// The ticks between the first early campaigns of two voters, which would otherwise split the votes.
+const TICKS_PER_RANK: usize = 2;
 
 /// The first catch-up of a joined node.
 ///
@@ -51,12 +61,34 @@ impl FirstCatchUp {
     }
 }
 
+/// The requests for pre-votes of a node whose leader is reported dead. They repeat at each tick,
+/// because the other voters may get their reports later.
+struct EarlyCampaign {
+    /// The term of the dead leader.
+    term: u64,
+    /// The ticks since the report.
+    ticks: usize,
+    /// The value of `ticks` from which the next request is due.
+    due_tick: usize,
+}
+
+impl EarlyCampaign {
+    /// Returns whether a leader is known or an election has begun, which further requests would
+    /// disturb, or whether the ordinary timeout has taken over.
+    fn is_over<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        raft.leader_id != INVALID_ID
+            || raft.term != self.term
+            || self.ticks >= raft.election_timeout()
+    }
+}
+
 /// The conditions under which this node campaigns and votes.
 pub(in crate::node) struct Election {
     pub first_catch_up: FirstCatchUp,
     /// A `MsgHup` or `MsgTimeoutNow`, which starts a campaign. The node holds the message back from
     /// raft-rs until it has written and applied its log; see [`guards::may_campaign`].
     pending_campaign: Option<Message>,
+    early_campaign: Option<EarlyCampaign>,
     /// The range of ticks from which raft-rs draws its random election timeout.
     timeouts: Range<usize>,
     /// The ticks that [`set_timeout`](Self::set_timeout) has chosen instead.
@@ -74,6 +106,7 @@ impl Election {
         Election {
             first_catch_up,
             pending_campaign: None,
+            early_campaign: None,
             timeouts: config.min_election_tick()..config.max_election_tick(),
             fixed_timeout: None,
         }
@@ -96,13 +129,35 @@ impl Election {
         raft.promotable() && self.first_catch_up == FirstCatchUp::Complete
     }
 
+    /// Forgets the leader and begins an early campaign, if this node follows `dead_id`.
+    pub(in crate::node) fn forget_leader<S: Storage>(&mut self, raft: &mut Raft<S>, dead_id: u64) {
+        let is_followed = raft.state == StateRole::Follower && raft.leader_id == dead_id;
+        if !is_followed || dead_id == INVALID_ID {
+            return;
+        }
+        raft.leader_id = INVALID_ID;
+
+        let voters = raft.prs().conf().voters().ids();
+        let survivors = voters.iter().filter(|id| *id != dead_id);
+        let rank = survivors.filter(|id| *id < raft.id).count();
+        self.early_campaign = Some(EarlyCampaign {
+            term: raft.term,
+            ticks: 0,
+            due_tick: TICKS_PER_RANK * rank,
+        });
+    }
+
     /// Advances the clocks of raft-rs and of a leader's `followers`, unless the tick could start a
     /// campaign for which the node is not ready.
     pub(in crate::node) fn tick(
-        &self,
+        &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
         followers: &mut Followers,
     ) {
+        if let Some(early) = &mut self.early_campaign {
+            early.ticks += 1;
+        }
+
         let raft = &mut raw.raft;
         if !self.is_electable(raft) {
             tick_without_campaign(raft);
@@ -130,6 +185,20 @@ impl Election {
         self.pending_campaign.get_or_insert(message);
     }
 
+    /// Requests a campaign if the early one is due, and can begin at once. A request that had to
+    /// wait could outlast the election of the next leader.
+    fn request_early_campaign(&mut self, raft: &Raft<RaftMachineStorage>) {
+        self.early_campaign.take_if(|early| early.is_over(raft));
+
+        if let Some(early) = &mut self.early_campaign
+            && early.ticks >= early.due_tick
+            && guards::may_campaign(raft)
+        {
+            early.due_tick = early.ticks + 1;
+            self.request_campaign();
+        }
+    }
+
     /// Records the `MsgTimeoutNow` of a leader that hands over, in place of any pending request.
     pub(in crate::node) fn accept_handover(&mut self, timeout_now: Message) {
         self.pending_campaign = Some(timeout_now);
@@ -142,6 +211,7 @@ impl Election {
         raft: &mut Raft<RaftMachineStorage>,
         followers: &mut Followers,
     ) {
+        self.request_early_campaign(raft);
         let Some(request) = &self.pending_campaign else {
             return;
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_rocks::raft::INVALID_ID;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::attempt::Call;
 use super::joining::try_init;
@@ -27,7 +27,7 @@ use crate::net::connector::channel;
 use crate::output::Output;
 use crate::shared::View;
 
-/// The back-off before the first retry. It doubles up to a tick.
+/// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends it.
 const FIRST_BACKOFF: Duration = Duration::from_millis(2);
 
 /// An empty node that a member [invites](crate::Node::add).
@@ -338,6 +338,7 @@ impl Call {
     ) -> Result<T> {
         let mut backoff = FIRST_BACKOFF;
         let mut may_have_effect = false;
+        let mut leader = self.shared.leader.subscribe();
 
         loop {
             let error = match attempt().await {
@@ -360,9 +361,13 @@ impl Call {
             }
 
             // The jitter separates two nodes that get `init` at the same time.
-            let pausing = sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0));
-            self.shared.stopping.run_until_cancelled(pausing).await;
-            backoff = self.shared.options.tick.min(2 * backoff);
+            let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
+            let pausing = timeout(pause, leader.changed());
+            backoff = match self.shared.stopping.run_until_cancelled(pausing).await {
+                // Earlier failures say nothing about a new leader.
+                Some(Ok(_)) => FIRST_BACKOFF,
+                _ => self.shared.options.tick.min(2 * backoff),
+            };
         }
     }
 }

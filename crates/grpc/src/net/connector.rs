@@ -10,12 +10,15 @@
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
+use std::io::ErrorKind::ConnectionRefused;
 use std::net::SocketAddr;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
@@ -35,6 +38,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(330);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of unanswered TCP probes after which an idle connection fails.
 const PROBES: u32 = 3;
+/// The pauses before the attempts of [`refuses_connections`].
+const REFUSAL_PAUSES_MS: [u64; 3] = [2, 10, 50];
 
 /// Returns a channel that connects at its first use. With TLS, the receiver needs the certificate
 /// of the node `number`, or without a number that of any node.
@@ -75,6 +80,24 @@ pub(crate) async fn closable_channel(
 
     let channel = endpoint.connect_with_connector_lazy(connector(Resolved(sockets)));
     Ok((channel, closed.drop_guard()))
+}
+
+/// Returns whether the machine at `address` says that no process listens there. Makes several
+/// attempts, because a dying process closes its sockets one by one.
+pub(crate) async fn refuses_connections(address: &str) -> bool {
+    let Ok(sockets) = lookup(address).await else {
+        return false;
+    };
+
+    for pause_ms in REFUSAL_PAUSES_MS {
+        sleep(Duration::from_millis(pause_ms)).await;
+        if let Ok(Err(error)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(&sockets[..])).await
+            && error.kind() == ConnectionRefused
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// A resolver that returns the result of an earlier lookup.

@@ -22,7 +22,8 @@ use crate::generated::peer::{
     Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, InviteResponse,
     ProbeRequest, ProbeResponse,
 };
-use crate::mailbox::Task;
+use crate::mailbox::{Arrival, Task};
+use crate::net::connector::refuses_connections;
 use crate::net::frames::FrameReader;
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
@@ -152,27 +153,52 @@ impl PeerService {
 
     /// Receives a stream until either side ends it, and passes a refusal on to the sender.
     async fn serve_stream(self, request: Request<Streaming<Frame>>, receipts: Receipts) {
+        let Some((sender, frames)) = self.until_end(&receipts, self.open(request)).await else {
+            return;
+        };
+
+        let receiving = self.receive(&sender, frames, &receipts);
+        self.until_end(&receipts, receiving).await;
+        drop(receipts);
+
+        let stopping = &self.shared.stopping;
+        stopping
+            .run_until_cancelled(self.report_dead_leader(&sender))
+            .await;
+    }
+
+    /// Runs a step of a stream. Returns `None` if the step fails, or either side ends the stream.
+    async fn until_end<T>(
+        &self,
+        receipts: &Receipts,
+        step: impl Future<Output = Result<T>>,
+    ) -> Option<T> {
         let shared = &self.shared;
         let result = tokio::select! {
             // The last messages of a sender that has just stopped may still be readable.
             biased;
-            result = self.receive(request, &receipts) => result,
-            () = receipts.closed() => return,
+            result = step => result,
+            () = receipts.closed() => return None,
             // Senders keep their streams open, so the node ends them, or no server could shut down.
             () = shared.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
         };
 
-        if let Err(error) = result {
-            if !error.is_retryable() && error.kind() != ErrorKind::Stopped {
-                self.refusals.warn(|| format!("refused a stream: {error}"));
-            }
-            let _ = receipts.send(Err(error.into())).await;
+        let error = match result {
+            Ok(output) => return Some(output),
+            Err(error) => error,
+        };
+        if !error.is_retryable() && error.kind() != ErrorKind::Stopped {
+            self.refusals.warn(|| format!("refused a stream: {error}"));
         }
+        let _ = receipts.send(Err(error.into())).await;
+        None
     }
 
-    /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
-    /// the mailbox is full.
-    async fn receive(&self, request: Request<Streaming<Frame>>, receipts: &Receipts) -> Result<()> {
+    /// Reads and checks the header of a stream. Returns its sender, and the remaining frames.
+    async fn open(
+        &self,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<(Contact, Streaming<Frame>)> {
         let shared = &self.shared;
         let certified = certified_number(shared, &request)?;
         let mut frames = request.into_inner();
@@ -194,18 +220,41 @@ impl PeerService {
         }
 
         let sender = check_header(shared, header, certified)?;
+        Ok((sender, frames))
+    }
 
+    /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
+    /// the mailbox is full.
+    async fn receive(
+        &self,
+        sender: &Contact,
+        mut frames: Streaming<Frame>,
+        receipts: &Receipts,
+    ) -> Result<()> {
         let mut reader = FrameReader::default();
         while let Some(frame) = next_frame(&mut frames).await? {
             match reader.push(frame)? {
-                Some(envelope) => self.deliver(&envelope, &sender).await?,
-                None => shared.address_book.lock().check(&sender)?,
+                Some(envelope) => self.deliver(&envelope, sender).await?,
+                None => self.shared.address_book.lock().check(sender)?,
             }
             if reader.take_receipt() {
                 let _ = receipts.try_send(Ok(Empty {}));
             }
         }
         Ok(())
+    }
+
+    /// Tells the node if the sender of an ended stream was its leader, and has ended too.
+    async fn report_dead_leader(&self, sender: &Contact) {
+        let shared = &self.shared;
+        let was_leader = shared.leader_contact().as_ref() == Some(sender);
+
+        if was_leader && refuses_connections(&sender.address).await {
+            log::info!("the leader, node {}, refuses connections", sender.number);
+            let reservation = shared.budgets.messages.reserve(0).await;
+            let arrival = Arrival::Dead(sender.id);
+            shared.mailbox.push_arrival(arrival, reservation);
+        }
     }
 
     /// Notes the call of a member if this node is empty. Only members send a header.
@@ -238,7 +287,8 @@ impl PeerService {
         // Check the sender for each message, because it can be removed or move while its stream is
         // open.
         shared.address_book.lock().accept(sender)?;
-        shared.mailbox.push_message(envelope, reservation);
+        let arrival = Arrival::Message(Box::new(envelope));
+        shared.mailbox.push_arrival(arrival, reservation);
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use super::membership::Reconciler;
 use super::peers::Peers;
 use super::requests::Requests;
 use crate::error::Result;
-use crate::mailbox::Task;
+use crate::mailbox::{Arrival, Task};
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::output::Machine;
 use crate::shared::{Shared, View, already_in_cluster};
@@ -55,9 +55,12 @@ impl<M: Machine> EventLoop<M> {
         let mut next_tick = Instant::now();
         let mut next_step = next_tick;
 
-        while let Some(messages) = self.shared.mailbox.wait(next_step) {
-            for (envelope, _reservation) in messages {
-                self.receive(envelope)?;
+        while let Some(arrivals) = self.shared.mailbox.wait(next_step) {
+            for (arrival, _reservation) in arrivals {
+                match arrival {
+                    Arrival::Message(envelope) => self.receive(*envelope)?,
+                    Arrival::Dead(id) => self.node.report_dead(id),
+                }
             }
 
             // Delayed ticks are not made up for, or a long step would cause an election.

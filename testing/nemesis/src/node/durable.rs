@@ -95,6 +95,7 @@ impl<M: Registers> Server<M> {
             match input {
                 Input::Line(line) => self.handle_line(&line)?,
                 Input::Synced => {}
+                Input::Dead(id) => self.node.report_dead(id),
                 Input::Message(envelope) => {
                     self.snapshot_messages += u64::from(envelope.is_snapshot());
                     self.node.step(*envelope)?;

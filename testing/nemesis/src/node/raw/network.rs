@@ -49,7 +49,7 @@ impl Network {
             for input in received {
                 drop(inputs.send(match input {
                     guide::Input::Line(line) => Input::Line(line),
-                    guide::Input::Synced => continue,
+                    guide::Input::Synced | guide::Input::Dead(_) => continue,
                     guide::Input::Message(envelope) => Input::Message(envelope.into_plain().into()),
                 }));
             }
