@@ -91,8 +91,12 @@ struct Numbers(BTreeSet<u64>);
 impl StateMachine for Numbers {
     type Output = ();
 
+    fn check_command(&self, command: &mut Vec<u8>) -> Result<()> {
+        decode(command).map(drop)
+    }
+
     fn apply(&mut self, command: &[u8], _: &mut Context) -> Result<()> {
-        self.0.insert(u64::from_be_bytes(command.try_into()?));
+        self.0.insert(decode(command)?);
         Ok(())
     }
 
@@ -104,6 +108,10 @@ impl StateMachine for Numbers {
         self.0 = serde_json::from_reader(snapshot)?;
         Ok(())
     }
+}
+
+fn decode(command: &[u8]) -> Result<u64> {
+    Ok(u64::from_be_bytes(command.try_into()?))
 }
 
 /// A request of the client. Each one is idempotent, so it can be repeated even after an unknown
@@ -141,7 +149,7 @@ impl Network {
                 self.send(id, Input::Request(request, reply));
 
                 match response.recv()? {
-                    Ok(Outcome::Dropped | Outcome::Unknown) => {}
+                    Ok(Outcome::Dropped | Outcome::Refused(_) | Outcome::Unknown) => {}
                     Ok(_) => return Ok(()),
                     Err(e) if matches!(e.kind(), ErrorKind::NotLeader | ErrorKind::Busy) => {}
                     Err(e) => return Err(e.into()),

@@ -66,8 +66,12 @@ impl RowMachine for Locks {
         vec![LOCKS, CLIENTS]
     }
 
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        Command::parse(str::from_utf8(command)?).map(drop)
+    }
+
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<String> {
-        // The proposer has parsed the command, so an error here means that it has a later version.
+        // The leader has parsed the command, so an error here means that it has a later version.
         match Command::parse(str::from_utf8(command)?)? {
             Command::Acquire {
                 lock,
@@ -223,9 +227,7 @@ fn main() -> MachineResult<()> {
     let storage = RaftMachineStorage::create(&dir, options)?;
     let mut node = DurableNode::bootstrap(storage, NodeConfig::new("locks", 1), locks, &[1])?;
 
-    let command = "acquire printer alice 1 20";
-    Command::parse(command)?;
-    node.propose(command)?;
+    node.propose("acquire printer alice 1 20")?;
 
     let mut timers = Timers::default();
     for tick in 0..30 {

@@ -36,13 +36,21 @@ impl Map {
     }
 }
 
+fn parse(command: &[u8]) -> MachineResult<(&str, &str)> {
+    let pair = str::from_utf8(command)?.split_once(' ');
+    Ok(pair.ok_or("use append KEY VALUE")?)
+}
+
 impl StateMachine for Map {
     /// The new length of the list.
     type Output = usize;
 
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        parse(command).map(drop)
+    }
+
     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<usize> {
-        let command = String::from_utf8_lossy(command);
-        let (key, value) = command.split_once(' ').ok_or("unknown command")?;
+        let (key, value) = parse(command)?;
         let list = self.0.entry(key.to_owned()).or_default();
         list.push(value.into());
         Ok(list.len())
@@ -220,12 +228,15 @@ impl Server {
         let node = &mut self.node;
         let id = match line.split_once(' ').unwrap_or((line, "")) {
             _ if self.is_stopping => return Err("the node is stopping".into()),
-            ("append", command) if command.contains(' ') => node.propose(command)?,
-            ("append", _) => return Err("use append KEY VALUE".into()),
+            ("append", command) => node.propose(command)?,
             ("get" | "backup", _) => node.read(),
             ("learner", id) => node.change_members(&[(AddLearnerNode, id.parse()?)])?,
             ("voter", id) => node.change_members(&[(AddNode, id.parse()?)])?,
             ("remove", id) => node.change_members(&[(RemoveNode, id.parse()?)])?,
+            ("leader", _) => {
+                println!("{line}: ok {}", node.leader().ok_or("no leader is known")?);
+                return Ok(());
+            }
             ("status", _) => {
                 println!("{line}: ok {:?}", node.status());
                 return Ok(());
@@ -239,7 +250,8 @@ impl Server {
                 id
             }
             _ => {
-                return Err("use append, get, learner, voter, remove, backup, status, stop".into());
+                let verbs = "append, get, learner, voter, remove, backup, leader, status, stop";
+                return Err(format!("use {verbs}").into());
             }
         };
 
@@ -262,6 +274,7 @@ impl Server {
             }
             Outcome::HandedOver => println!("{line}: ok another node leads"),
             Outcome::Dropped => println!("{line}: refused without effect; try again"),
+            Outcome::Refused(refusal) => println!("{line}: refused {refusal}"),
             _ => println!("{line}: unknown outcome"),
         }
     }

@@ -83,10 +83,12 @@ pub enum ErrorKind {
     /// This version cannot read the store, because another version of the crate or of RocksDB has
     /// written it.
     Unsupported,
-    /// A `DurableNode` accepts proposals only while it leads.
+    /// The request needs a `DurableNode` that leads, or that can forward it to a leader.
     NotLeader,
-    /// The leading `DurableNode` cannot accept this proposal at the moment.
+    /// The `DurableNode` cannot accept this request at the moment.
     Busy,
+    /// The state machine of the leading `DurableNode` has refused the command in its check.
+    Rejected,
 }
 
 impl fmt::Display for Error {
@@ -223,11 +225,13 @@ impl Error {
             }
             Reason::Locked { .. } => ErrorKind::Locked,
             Reason::NotLeader { .. } => ErrorKind::NotLeader,
-            Reason::LeaderBusy { .. } => ErrorKind::Busy,
+            Reason::LeaderBusy { .. } | Reason::ProposerBusy { .. } => ErrorKind::Busy,
+            Reason::CommandRejected { .. } => ErrorKind::Rejected,
 
             Reason::NoSpace { .. }
             | Reason::NoSpaceForWrite { .. }
-            | Reason::FollowersFull { .. } => ErrorKind::StorageFull,
+            | Reason::FollowersFull { .. }
+            | Reason::ProposerFull => ErrorKind::StorageFull,
 
             Reason::StoreMissing { .. } | Reason::WrongStart { exists: false, .. } => {
                 ErrorKind::NotFound
@@ -1061,6 +1065,28 @@ pub enum Reason {
     FollowersFull {
         /// The followers that have reported a full disk.
         nodes: Vec<u64>,
+    },
+
+    /// A follower has got a command whose outcome it would not learn in time.
+    #[error(
+        "the proposing node takes no commands, because {cause}; try again later, or on another member"
+    )]
+    ProposerBusy {
+        /// The obstacle.
+        cause: &'static str,
+    },
+
+    /// A follower has got a command whose entry it could not store.
+    #[error(
+        "the proposing node takes no commands, because its disk is full; free space there, or try another member"
+    )]
+    ProposerFull,
+
+    /// The check of the leader's state machine has returned an error, or has panicked.
+    #[error("the state machine rejects the command: {cause}; correct the command")]
+    CommandRejected {
+        /// The text of the machine's error.
+        cause: String,
     },
 
     /// The state machine of a `DurableNode` has returned an error.

@@ -6,15 +6,17 @@
 //! [Your own transport]: crate::docs::transport
 //! [Operations]: crate::docs::operations
 
-// A map for maintainers. This file has the public calls. Read these three next:
+// A map for maintainers. This file has the public calls. Read these four next:
 //
 //   start        creates a node from its store
+//   commands     takes a proposed or forwarded command to the leader's log
 //   inbox        takes a received envelope to raft-rs
 //   ready        writes, sends and applies the results, in the order that keeps Raft safe
 //
 // Only those files see the whole node. Its parts are in folders, each with an introduction:
 //
 //   calls        pending requests, and the stop after a failure
+//   forwarding   the commands of a follower, and their outcomes
 //   replication  a leader's followers, and the flow of entries to them
 //   snapshot     the creation and the transfer of snapshots
 //   machine      the application's state machine, and its data in the store
@@ -29,8 +31,10 @@
 //   guards       workarounds for raft-rs
 //   options      `NodeConfig`
 mod calls;
+mod commands;
 mod diagnostics;
 mod envelope;
+mod forwarding;
 mod guards;
 mod inbox;
 pub(crate) mod machine;
@@ -54,6 +58,8 @@ use self::calls::fuse::{self, Fuse};
 use self::calls::requests::Requests;
 use self::diagnostics::metrics;
 use self::envelope::{SpaceFor, check_entry_size, largest_command};
+use self::forwarding::decisions::Decisions;
+use self::forwarding::proposer::Proposer;
 use self::machine::comparison::Comparison;
 use self::membership::changes;
 use self::membership::data::MembershipRecord;
@@ -78,6 +84,7 @@ use crate::storage::RaftMachineStorage;
 pub use self::calls::requests::{Outcome, RequestId};
 pub use self::diagnostics::status::{Difference, FollowerStatus, Role, Status};
 pub use self::envelope::Envelope;
+pub use self::forwarding::messages::Refusal;
 pub use self::machine::context::Context;
 pub use self::machine::rows::RowMachine;
 pub use self::machine::tester::MachineTester;
@@ -127,6 +134,8 @@ pub struct DurableNode<M: StateMachine> {
     election: Election,
     state: AppliedState<M>,
     requests: Requests<M::Output>,
+    proposer: Proposer<M::Output>,
+    decisions: Decisions,
     followers: Followers,
     comparison: Comparison,
     early_appends: EarlyAppends,
@@ -154,6 +163,7 @@ impl<M: StateMachine> DurableNode<M> {
         // If the node has stopped, the next `handle_readies` reports that.
         let _ = self.guarded(|node| {
             node.requests.tick(node.raw.raft.raft_log.persisted);
+            node.proposer.tick(&node.raw.raft);
             node.state
                 .tick(node.followers.needed_indexes(&node.raw.raft));
             node.space.tick(&node.raw.raft);
@@ -197,41 +207,33 @@ impl<M: StateMachine> DurableNode<M> {
         })
     }
 
-    /// Proposes a command on the leader. The group applies it at most once, and the request ends
-    /// as [`Outcome::Applied`], [`Outcome::Dropped`] or [`Outcome::Unknown`].
+    /// Proposes a command on any member. The group applies it at most once, and the request ends as
+    /// [`Outcome::Applied`], [`Outcome::Dropped`], [`Outcome::Refused`] or [`Outcome::Unknown`].
+    ///
+    /// A follower or a learner forwards the command to its leader, and finds the outcome in its own
+    /// log, even if that leader crashes. It thus waits for its own disk, and its machine has the
+    /// command when the request ends. The leader refuses the commands of a member that has not
+    /// [caught up](FollowerStatus::is_caught_up).
     ///
     /// # Errors
-    /// Nothing was proposed after these errors:
-    /// - [`ErrorKind::NotLeader`]: send the command to the [`leader`](Self::leader).
+    /// Nothing was proposed after these errors. If the leader meets one with a forwarded command,
+    /// that request ends as `Refused`.
+    /// - [`ErrorKind::NotLeader`]: the node knows no [`leader`](Self::leader), or that is a plain
+    ///   `RawNode`, to which the caller has to send the command itself.
     /// - [`ErrorKind::Busy`]: the leader is handing over, has reached `max_uncommitted_size`, or
-    ///   has a proposal that has waited for half an election timeout, apart from syncs; try again
-    ///   later.
-    /// - [`ErrorKind::StorageFull`]: the leader or too many voters lack disk space. They have begun
-    ///   to free some, so try again later.
+    ///   has a proposal that has waited for half an election timeout, apart from syncs. Or this
+    ///   node is no member, or has [`NodeConfig::in_flight_bytes`] of forwarded commands without an
+    ///   outcome. Try again later.
+    /// - [`ErrorKind::StorageFull`]: this node, the leader or too many voters lack disk space. They
+    ///   have begun to free some, so try again later.
+    /// - [`ErrorKind::Rejected`]: the leader's machine has refused the command in its
+    ///   [check](StateMachine::check_command).
     /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader,
     ///   or too large for [`NodeConfig::envelope_bytes_max`].
     /// - [`ErrorKind::Failed`]: the node has stopped.
     pub fn propose(&mut self, command: impl Into<Vec<u8>>) -> Result<RequestId> {
         let command = command.into();
-        self.request(|node| {
-            if command.is_empty() {
-                let reason = "it is empty; pass at least one byte";
-                return Err(Error::invalid("command", reason));
-            }
-
-            let bytes = command.len() as u64;
-            check_entry_size("command", bytes, node.command_bytes_max)?;
-
-            let raft = &node.raw.raft;
-            guards::check_is_leader(raft)?;
-            node.followers.check_space(raft)?;
-            node.space.admit_proposal(raft, &mut node.state, bytes)?;
-            node.requests.check_load()?;
-            node.departure.check_not_begun()?;
-
-            guards::propose_command(&mut node.raw, command)?;
-            Ok(node.requests.add_proposal(&node.raw.raft))
-        })
+        self.request(|node| node.propose_command(command))
     }
 
     /// Proposes a configuration change on the leader; each pair is an action and a node id. The
@@ -248,7 +250,8 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// # Errors
     /// Nothing was proposed after these errors:
-    /// - [`ErrorKind::NotLeader`], [`ErrorKind::Failed`]: as in [`propose`](Self::propose).
+    /// - [`ErrorKind::NotLeader`]: send the request to the [`leader`](Self::leader).
+    /// - [`ErrorKind::Failed`]: the node has stopped.
     /// - [`ErrorKind::Busy`]: an earlier change or a handover is incomplete, the leader has reached
     ///   `max_uncommitted_size`, a new voter has not [caught up](FollowerStatus::is_caught_up), or
     ///   no majority of the future voters is live and has acknowledged an entry of this leader.
@@ -460,7 +463,8 @@ impl<M: StateMachine> DurableNode<M> {
         metrics::report_state(&mut self.state.metrics, raft, role, applied_index);
         result?;
 
-        let ended = self.requests.take_ended(applied_index);
+        let mut ended = self.requests.take_ended(applied_index);
+        ended.append(&mut self.proposer.take_ended());
         for (_, outcome) in &ended {
             self.state
                 .metrics
@@ -490,6 +494,10 @@ impl<M: StateMachine> DurableNode<M> {
     /// Start the leader's own work, such as the timers of leases, whenever this value changes. At
     /// [`Role::Leader`], the machine may still lack acknowledged commands. A leader that is cut off
     /// notices that only later, so its work should take effect through proposals alone.
+    ///
+    /// A follower can apply and acknowledge its command before a leader with a slow disk does. A
+    /// leader that serves reads without [`read`](Self::read) has to wait until it has applied its
+    /// [commit index](Status::commit_index).
     pub fn leading_term(&self) -> Option<u64> {
         let raft = &self.raw.raft;
         // `apply_to_current_term` only asks whether the last applied entry is of this term.

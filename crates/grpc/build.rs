@@ -8,9 +8,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes("envelope")
         .bytes("part")
-        .bytes("propose")
-        .bytes("command")
-        .bytes("output")
         .compile_fds(files)?;
     Ok(())
 }

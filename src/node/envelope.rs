@@ -18,6 +18,7 @@ use std::fmt;
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
 
+use super::forwarding::messages::{FORWARD_TYPE, REFUSAL_TYPE, Tag};
 use super::machine::digests::Checkpoint;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -239,8 +240,15 @@ impl Envelope {
         }
     }
 
-    /// Returns the Raft message. The messages that transfer a snapshot in chunks have the type
-    /// `MsgSnapStatus`, and only a `DurableNode` accepts them.
+    /// Returns whether the envelope holds commands that a member forwards to its leader. Deliver
+    /// these in their order if you can, because an overtaken command ends as `Dropped`.
+    pub fn is_forward(&self) -> bool {
+        self.message.get_msg_type() == FORWARD_TYPE
+    }
+
+    /// Returns the Raft message. Only a `DurableNode` accepts those with a type that is local in
+    /// raft-rs: `MsgSnapStatus` transfers a snapshot in chunks, `MsgCheckQuorum` forwards commands,
+    /// and `MsgUnreachable` refuses them.
     pub fn message(&self) -> &Message {
         &self.message
     }
@@ -324,6 +332,7 @@ impl Envelope {
 
         match &transfer {
             Some(header) => header.check(&message)?,
+            None if is_of_forwarding(&message) => check_forwarding(&message)?,
             None => check_message(&message)?,
         }
         Ok(Envelope {
@@ -372,8 +381,7 @@ fn take<const N: usize>(input: &mut &[u8]) -> Result<[u8; N]> {
     Ok(*first)
 }
 
-/// Returns the size of the largest command in a message, including the context that a plain
-/// `RawNode` may have added.
+/// Returns the size of the largest command in a message, including the context of its entry.
 pub(super) fn largest_command(message: &Message) -> u64 {
     let sizes = message
         .entries
@@ -393,6 +401,20 @@ pub(super) fn check_entry_size(argument: &'static str, bytes: u64, bytes_max: u6
         return Err(Error::invalid(argument, reason));
     }
     Ok(())
+}
+
+fn is_of_forwarding(message: &Message) -> bool {
+    matches!(message.get_msg_type(), FORWARD_TYPE | REFUSAL_TYPE)
+}
+
+/// Refuses a forward or a refusal that names no sender, no term or no commands.
+fn check_forwarding(message: &Message) -> Result<()> {
+    if message.from != INVALID_ID && message.term > 0 && Tag::of_message(message).is_some() {
+        return Ok(());
+    }
+    Err(malformed(
+        "no node forwards or refuses commands in this way",
+    ))
 }
 
 /// Refuses a message that no correct node sends. raft-rs trusts its peers, and lacks these checks.

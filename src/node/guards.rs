@@ -14,8 +14,8 @@ pub(super) fn known_leader(raft: &Raft<RaftMachineStorage>) -> Option<u64> {
     }
 }
 
-/// Refuses a request unless this node leads. On a follower, raft-rs would forward a proposal to
-/// the leader, and the group would apply it twice if the transport repeated that message.
+/// Refuses a request unless this node leads. On a follower, raft-rs would forward a proposal in its
+/// own way, and the group would apply it twice if the transport repeated that message.
 pub(super) fn check_is_leader(raft: &Raft<RaftMachineStorage>) -> Result<()> {
     if raft.state != StateRole::Leader {
         let leader = known_leader(raft);
@@ -27,9 +27,10 @@ pub(super) fn check_is_leader(raft: &Raft<RaftMachineStorage>) -> Result<()> {
 /// Appends a command to the log of a leader, unless raft-rs refuses it.
 pub(super) fn propose_command(
     raw: &mut RawNode<RaftMachineStorage>,
+    context: Vec<u8>,
     command: Vec<u8>,
 ) -> Result<()> {
-    raw.propose(Vec::new(), command).map_err(explain_refusal)
+    raw.propose(context, command).map_err(explain_refusal)
 }
 
 /// Names the reasons for which a leader drops a proposal, because the error of raft-rs has none.

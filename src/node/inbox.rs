@@ -8,6 +8,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
+use super::forwarding::messages::{FORWARD_TYPE, REFUSAL_TYPE};
 use super::machine::StateMachine;
 use super::membership::roll_call;
 use super::replication::disputes::Verdict;
@@ -29,8 +30,9 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         let sender_report = envelope.sender;
-        match envelope.transfer {
-            Some(header) => {
+        let sender = envelope.message.from;
+        match (envelope.transfer, envelope.message.get_msg_type()) {
+            (Some(header), _) => {
                 if let Some(snapshot) =
                     self.receive_transfer(envelope.message, &header, sender_report)?
                     && self.check_history(&snapshot)?
@@ -38,7 +40,14 @@ impl<M: StateMachine> DurableNode<M> {
                     self.step_raft(snapshot, sender_report);
                 }
             }
-            None => self.receive_message(envelope.message, sender_report)?,
+            (None, FORWARD_TYPE) => self.receive_forward(envelope.message, sender_report)?,
+            (None, REFUSAL_TYPE) => self.proposer.receive_refusal(&envelope.message),
+            (None, _) => self.receive_message(envelope.message, sender_report)?,
+        }
+
+        let raft = &self.raw.raft;
+        if sender == raft.leader_id && !sender_report.is_plain_raw_node {
+            self.proposer.record_durable_leader(raft.term);
         }
 
         while let Some(append) = self
@@ -154,6 +163,15 @@ impl<M: StateMachine> DurableNode<M> {
                 if !is_leader =>
             {
                 return Ok(());
+            }
+
+            MessageType::MsgPropose => {
+                self.check_plain_proposal(&mut message);
+
+                // raft-rs panics at a proposal without entries.
+                if message.entries.is_empty() {
+                    return Ok(());
+                }
             }
 
             MessageType::MsgTimeoutNow => {

@@ -26,12 +26,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use self::context::Context;
 use crate::error::{Error, ErrorKind, Reason, Result};
 
-/// The result of a [`StateMachine`]. An error stops the node.
+/// The result of a [`StateMachine`]. An error stops the node, unless it is from
+/// [`check_command`](StateMachine::check_command).
 ///
 /// Return one for a local failure, and for a kind of command that this version does not know: a
-/// later version on another node may have applied it. Refuse a known command with bad arguments in
-/// the machine's output. Validate commands before you propose them, or one that no version knows
-/// stops all nodes.
+/// later version on another node may have applied it. Refuse such commands in `check_command` too,
+/// or one that no version knows stops all nodes. If the state forbids a command, say so in the
+/// machine's output.
 pub type MachineResult<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// A function that writes the state from the time of a [`freeze`](StateMachine::freeze).
@@ -48,6 +49,20 @@ pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> MachineResult<()> + Sen
 pub trait StateMachine {
     /// The result of a command, for its proposer.
     type Output;
+
+    /// Checks a command on the leader, before it enters the log. The default accepts all commands.
+    ///
+    /// Refuse each command that `apply` could not decode, because it would stop every node, also
+    /// after each restart. An error or a panic here ends only this command, as
+    /// [`ErrorKind::Rejected`]. The check may also change the command, for example to add the time.
+    ///
+    /// The state can lack earlier commands, so leave the decisions that depend on it to `apply`.
+    /// The call must not block. It can be repeated for a command, and does not mean that the group
+    /// will apply it.
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        let _ = command;
+        Ok(())
+    }
 
     /// Applies a committed command. Every node must reach the same state with it.
     ///
@@ -125,6 +140,17 @@ pub enum DataLocation {
         /// The recorded index, or 0 in a new database. The node skips the commands up to it.
         applied_index: u64,
     },
+}
+
+/// Lets the machine check or change a command. The check cannot change the machine, so the node may
+/// continue after its panic.
+pub(super) fn check_command(machine: &impl StateMachine, command: &mut Vec<u8>) -> Result<()> {
+    let cause = match catch_unwind(AssertUnwindSafe(|| machine.check_command(command))) {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(panic) => format!("its check has panicked: {}", panic_text(&*panic)),
+    };
+    Err(Error(Reason::CommandRejected { cause }))
 }
 
 /// Applies a command. A failed write of the context takes precedence over the machine's result.

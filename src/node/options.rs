@@ -16,7 +16,7 @@ pub(super) const APPLY_BYTES_MAX: u64 = 4 << 20;
 /// needs small ones.
 pub(super) const MESSAGE_BYTES: u64 = 256 << 10;
 
-/// The bytes that an envelope needs at most in addition to one command.
+/// The bytes that an envelope needs at most in addition to one command, including its tag.
 const ENVELOPE_OVERHEAD_BYTES: u64 = 256;
 
 /// The size of the largest membership data, if envelopes are large enough.
@@ -60,7 +60,8 @@ pub struct NodeConfig {
     /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
     ///
     /// A follower requests at most as many bytes of a snapshot at once, and keeps at most as many
-    /// bytes of entries that have arrived out of order.
+    /// bytes of entries that have arrived out of order. It refuses further commands once those that
+    /// it has forwarded, and whose outcomes it awaits, have this size.
     pub in_flight_bytes: u64,
     /// The size of the largest [encoded envelope](super::Envelope::to_bytes), from 4 KiB to 1 GiB.
     /// Set it on all members to the limit of the transport. The default is 1 KiB less than 4 MiB,
@@ -172,7 +173,8 @@ impl NodeConfig {
     }
 
     /// Returns the most data of a snapshot in one envelope. The other half of an envelope is left
-    /// for the members and their data, which accompany a whole snapshot.
+    /// for the members and their data, which accompany a whole snapshot. Forwarded commands share
+    /// an envelope up to the same size.
     pub(super) fn chunk_bytes(&self) -> u64 {
         let bytes = match self.raft.max_size_per_msg {
             // To raft-rs, 0 means one entry of any size.

@@ -6,7 +6,7 @@
 //!    reports in each message.
 //! 2. It acknowledges the writes that have ended, and handles Readies until raft-rs has none.
 //!    `prepare_ready` passes the postponed work to raft-rs, and `handle_ready` writes, sends and
-//!    applies the result.
+//!    applies the result. Forwarded commands and their refusals leave last.
 //! 3. It continues the transfers of snapshots, ends the finished handovers, and creates a snapshot
 //!    or compacts the log if necessary.
 //!
@@ -29,6 +29,7 @@
 //! - **Requests and responses of reads leave**, because they need only a term and a commit index.
 //! - **Votes and requests for votes leave**, after the blocking write of the vote has made the
 //!   whole log durable. A pre-vote promises nothing.
+//! - **Forwarded commands and their refusals leave**, because they need only a term.
 //! - **`MsgTimeoutNow` leaves**, because its receiver has acknowledged the whole log.
 
 pub(super) mod writes;
@@ -41,6 +42,7 @@ use super::DurableNode;
 use super::calls::requests::Outcome;
 use super::diagnostics::events;
 use super::envelope::{Envelope, Report, SpaceFor, TransferHeader, largest_command};
+use super::forwarding::messages::Tag;
 use super::guards;
 use super::machine::StateMachine;
 use super::machine::applier::is_conf_change;
@@ -85,20 +87,26 @@ impl<M: StateMachine> DurableNode<M> {
         };
 
         // Phase 2: handle the Readies, but keep their snapshots back for phase 3.
-        let command_bytes_max = self.command_bytes_max;
+        let entry_bytes_max = self.command_bytes_max + Tag::LEN;
         let mut snapshots = Vec::new();
         self.drain_readies(&mut |mut message| {
             match message.get_msg_type() {
                 MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
                 // The message has only a reference to the data, which is useless to its receiver.
                 MessageType::MsgSnapshot => return snapshots.push(message),
-                MessageType::MsgAppend if largest_command(&message) > command_bytes_max => {
+                MessageType::MsgAppend if largest_command(&message) > entry_bytes_max => {
                     events::sent_oversized_entry(group, &message);
                 }
                 _ => {}
             }
             transport(wrap(message, None));
         })?;
+
+        // These messages name a term, which is durable only after the Readies.
+        let forwards = self.proposer.take_forwards();
+        for message in forwards.into_iter().chain(self.decisions.take_refusals()) {
+            transport(wrap(message, None));
+        }
 
         // Phase 3: continue the transfers and handovers, and then compact the log.
         for _ in &snapshots {
@@ -306,6 +314,9 @@ impl<M: StateMachine> DurableNode<M> {
         self.state.restore()?;
         self.requests.skip_through(self.state.index());
 
+        let snapshot_term = self.state.storage.term_at(self.state.index())?;
+        self.proposer.skip_through(snapshot_term);
+
         // The snapshot includes the entries that a departure has delayed.
         self.unapplied_entries.clear();
         self.departure = Departure::default();
@@ -332,8 +343,13 @@ impl<M: StateMachine> DurableNode<M> {
             }
 
             self.state.apply(run, |entry, output| {
-                self.requests.end_command(entry, output)
+                if self.proposer.has_sent(entry) {
+                    self.proposer.end_command(entry, output);
+                } else {
+                    self.requests.end_command(entry, output);
+                }
             })?;
+            self.proposer.drop_before(run);
             self.requests.drop_through(last);
             applied_count += run.len();
         }

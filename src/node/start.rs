@@ -24,6 +24,8 @@ use super::calls::fuse::Fuse;
 use super::calls::requests::Requests;
 use super::diagnostics::events;
 use super::envelope::UNKNOWN_ORIGIN;
+use super::forwarding::decisions::Decisions;
+use super::forwarding::proposer::Proposer;
 use super::machine::applier::{Applier, snapshot_metadata};
 use super::machine::comparison::Comparison;
 use super::machine::ownership;
@@ -237,6 +239,8 @@ impl<M: StateMachine> DurableNode<M> {
             election,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
+            proposer: Proposer::new(random_id()?, window.bytes, config.chunk_bytes()),
+            decisions: Decisions::default(),
             followers: Followers::new(window, config.chunk_bytes()),
             comparison: Comparison::default(),
             early_appends: EarlyAppends::new(window),

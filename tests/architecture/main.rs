@@ -26,7 +26,7 @@ const LEVELS: [&str; 12] = [
 ];
 
 /// The modules of the gRPC runtime, from the lowest to the highest.
-const RUNTIME_LEVELS: &str = "generated status error output net certs members options mailbox shared \
+const RUNTIME_LEVELS: &str = "generated status error machine net certs members options mailbox shared \
     metrics calls worker service client missing_entries lifecycle node";
 
 /// The modules of the server, from the lowest to the highest.

@@ -267,7 +267,13 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
     let mut cluster = Cluster::new(2, Place::Memory);
     cluster.change(AddLearnerNode, 3);
 
-    assert_refused(cluster.node(2).propose("x"), NotLeader, "node 1");
+    let follower = cluster.node(2);
+    assert_refused(follower.propose(""), InvalidInput, "empty");
+    assert_refused(
+        follower.change_members(&[(AddNode, 3)]),
+        NotLeader,
+        "node 1",
+    );
     let leader = cluster.node(1);
     assert_refused(leader.propose(""), InvalidInput, "empty");
     assert_refused(leader.set_election_timeout(40), InvalidInput, "20..40");

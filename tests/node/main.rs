@@ -30,6 +30,7 @@ mod elections;
 mod envelopes;
 mod flow;
 mod forced_clusters;
+mod forwarding;
 mod handovers;
 mod jobs;
 mod limits;

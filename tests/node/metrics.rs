@@ -38,7 +38,10 @@ fn nodes_report_their_states_requests_and_snapshots() {
     cluster.change(AddNode, 2);
     cluster.node(1).hand_over().unwrap();
     cluster.settle();
-    cluster.node(1).propose("x").unwrap_err();
+    cluster.node(1).hand_over().unwrap_err();
+    cluster.node(2).propose("refused").unwrap_err();
+    cluster.node(1).propose("refused").unwrap();
+    cluster.settle();
     cluster.stop(1);
 
     expect![[r#"
@@ -51,7 +54,9 @@ fn nodes_report_their_states_requests_and_snapshots() {
         raft_rocks_node_outcomes_total 0 1 applied: 1
         raft_rocks_node_outcomes_total 0 1 handed_over: 1
         raft_rocks_node_outcomes_total 0 1 members_changed: 2
+        raft_rocks_node_outcomes_total 0 1 refused: 1
         raft_rocks_node_refusals_total 0 1 not_leader: 1
+        raft_rocks_node_refusals_total 0 2 rejected: 1
         raft_rocks_node_role 0 1: 0
         raft_rocks_node_role 0 2: 5
         raft_rocks_node_snapshots_total 0 1 created: 1

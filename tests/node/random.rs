@@ -6,6 +6,8 @@
 //! messages. Half of the machines freeze their states. After the faults, the group has a bounded
 //! time to commit a command and apply it on all members.
 //!
+//! All members propose commands. Nodes get reports of dead leaders, which are right or wrong.
+//!
 //! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
 //! that wait for them.
 //!
@@ -63,7 +65,7 @@ const INTERVAL_LEN: usize = 16;
 const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 28;
+const KINDS_OF_EVENTS: usize = 34;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -205,14 +207,50 @@ impl Run {
         }
     }
 
-    /// Proposes commands of mixed sizes that share a Ready.
+    /// Proposes commands that share a Ready or a forward, on a leader or on any node.
+    fn propose_anywhere(&mut self, commands: &[Vec<u8>]) {
+        let member = if self.rng.u8(..3) == 0 {
+            self.any_leader()
+        } else {
+            Some(self.any_member())
+        };
+
+        if let Some(member) = member {
+            member.input(|node| {
+                commands
+                    .iter()
+                    .for_each(|command| node.propose(command.clone()))
+            });
+        }
+    }
+
     fn propose_burst(&mut self) {
         let lens = [1, self.long_len / 10, 1, 1];
-        if let Some(leader) = self.any_leader() {
-            leader.input(|node| {
-                lens.into_iter()
-                    .for_each(|len| node.propose(vec![b'a'; len]))
-            });
+        self.propose_anywhere(&lens.map(|len| vec![b'a'; len]));
+    }
+
+    /// Lets each node report its leader as dead with a chance: often if that node has stopped, and
+    /// rarely if it runs.
+    fn report_leaders(&mut self) {
+        for id in self.ids() {
+            let Some(node) = &self.cluster.members[&id].running else {
+                continue;
+            };
+            let leader = node.raw().raft.leader_id;
+            let Some(member) = self.cluster.members.get(&leader) else {
+                continue;
+            };
+
+            let (odds, event) = match member.running {
+                Some(_) => (60, "wrong reports of dead leaders"),
+                None => (2, "right reports of dead leaders"),
+            };
+            if self.fault(odds) {
+                self.cluster
+                    .member(id)
+                    .input(|node| node.report_dead(leader));
+                self.cluster.shared.count(event);
+            }
         }
     }
 
@@ -257,12 +295,14 @@ impl Run {
         }
         self.isolation_ticks = self.isolation_ticks.saturating_sub(1);
 
+        self.report_leaders();
+
         match self.rng.u32(..200) {
             0..70 => {
                 let name = self.rng.u8(b'a'..b'd');
-                self.propose(vec![name]);
+                self.propose_anywhere(&[vec![name]]);
             }
-            70..74 => self.propose(vec![b'x'; self.long_len]),
+            70..74 => self.propose_anywhere(&[vec![b'x'; self.long_len]]),
             74..104 => self.change_members(),
             104..124 => self.any_member().stops_after = Some(self.rng.u32(..30)),
             124..128 => {
@@ -294,8 +334,24 @@ impl Run {
                 }
             }
             189..195 => self.any_member().sync_time = TICK * self.rng.choice([0, 0, 1, 3]).unwrap(),
+            195..200 if self.isolation_ticks == 0 => self.isolate_proposer(),
             _ => {}
         }
+    }
+
+    /// Cuts off a node whose forward has just arrived. It may get that command in a snapshot.
+    fn isolate_proposer(&mut self) {
+        let id = self.rng.choice(self.ids()).unwrap();
+        self.cluster
+            .member(id)
+            .input(|node| node.propose(vec![b'a']));
+        if let Some(leader) = self.cluster.leader() {
+            self.cluster.network().now += TICK / 2;
+            self.deliver(leader);
+        }
+
+        self.isolation_ticks = 2 * ELECTION_TICKS;
+        self.cluster.cut_off(&[id]);
     }
 
     /// Cuts off a leader with a new proposal, which the next leader is likely to replace.

@@ -205,6 +205,13 @@ impl RowMachine for Queue {
         vec![JOBS]
     }
 
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        if command.starts_with(b"push ") || command == b"pop" {
+            return Ok(());
+        }
+        Err("expected push JOB or pop".into())
+    }
+
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Self::Output> {
         if let Some(job) = command.strip_prefix(b"push ") {
             context.put(JOBS, context.index().to_be_bytes(), job);

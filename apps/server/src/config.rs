@@ -9,8 +9,6 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum, value_pa
 use raft_rocks::{FsyncPolicy, ScrubPolicy, StoreOptions};
 use raft_rocks_grpc::{Options, Tls};
 
-use crate::kv;
-
 /// Outlasts an election. It is below the 5 s after which redis-py sends a command again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const ELECTION_TICKS: usize = 10;
@@ -251,7 +249,6 @@ impl Config {
             .seeds(&self.join)
             .tick(Duration::from_millis(self.tick_ms))
             .timeout(REQUEST_TIMEOUT)
-            .preprocessor(kv::check_command)
             .store(self.store_options())
             .node_config(|node| {
                 node.raft.election_tick = ELECTION_TICKS;

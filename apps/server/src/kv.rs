@@ -6,7 +6,6 @@
 
 use bytes::Bytes;
 use raft_rocks::node::{Context, MachineResult, RowMachine};
-use raft_rocks_grpc::Output;
 use serde::{Deserialize, Serialize};
 
 /// The column family whose rows are the keys and values of the clients.
@@ -24,7 +23,7 @@ pub enum Write {
 }
 
 /// The result of a write. A refusal is an outcome too, because an error of `apply` stops the node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Stored,
     /// The number of keys that existed.
@@ -67,43 +66,29 @@ fn decode(command: &[u8]) -> Result<Vec<Write>, String> {
         .map_err(|error| format!("the command is malformed, or from a later version: {error}"))
 }
 
-/// Lets the leader refuse a command that would stop every node, such as arbitrary bytes from the
-/// runtime's service for administration.
-pub fn check_command(command: Vec<u8>) -> Result<Vec<u8>, String> {
-    decode(&command)?;
-    Ok(command)
-}
-
 /// Parses a decimal integer in its shortest form. Like Redis, it refuses `+1` and `01`.
 pub fn parse_integer(digits: &[u8]) -> Option<i64> {
     let number: i64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == digits).then_some(number)
 }
 
-/// The outcomes of a command, which a leader sends to the node that has forwarded it.
-pub struct Outcomes(pub Vec<Outcome>);
-
-impl Output for Outcomes {
-    fn into_bytes(self) -> Vec<u8> {
-        postcard::to_stdvec(&self.0).unwrap_or_default()
-    }
-
-    fn from_bytes(bytes: Vec<u8>) -> MachineResult<Self> {
-        Ok(Outcomes(postcard::from_bytes(&bytes)?))
-    }
-}
-
 /// The state machine. It has no fields, because its whole state is in its rows.
 pub struct Strings;
 
 impl RowMachine for Strings {
-    type Output = Outcomes;
+    type Output = Vec<Outcome>;
 
     fn families(&self) -> Vec<&str> {
         vec![FAMILY]
     }
 
-    fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Outcomes> {
+    /// Refuses a command that would stop this version, such as one that a later version forwards.
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        decode(command)?;
+        Ok(())
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Vec<Outcome>> {
         let mut outcomes = Vec::new();
         for write in decode(command)? {
             outcomes.push(match write {
@@ -115,7 +100,7 @@ impl RowMachine for Strings {
                 Write::Increment { key, by } => increment(context, key, by)?,
             });
         }
-        Ok(Outcomes(outcomes))
+        Ok(outcomes)
     }
 }
 
@@ -165,5 +150,14 @@ mod tests {
             encode(&writes),
             b"\x03\0\x01k\x01v\x01\x01\x01k\x02\x01k\x01"
         );
+    }
+
+    #[test]
+    fn check_refuses_a_command_that_apply_cannot_decode() {
+        let mut deletion = encode(&[Write::Delete { keys: Vec::new() }]);
+        Strings.check_command(&mut deletion).unwrap();
+
+        let error = Strings.check_command(&mut "nonsense".into()).unwrap_err();
+        assert!(error.to_string().contains("malformed"));
     }
 }

@@ -79,7 +79,7 @@ impl Service {
         self.check_is_responsible()?;
 
         let outcomes = self.node.propose(kv::encode(writes)).await;
-        Ok(outcomes.map_err(|error| self.explain(error))?.0)
+        outcomes.map_err(|error| self.explain(error))
     }
 
     /// Applies one write that has not been checked yet.

@@ -17,16 +17,21 @@ impl RowMachine for KeyValue {
         vec![VALUES]
     }
 
-    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<String> {
-        // An error would stop every node, so a bad command is refused in the output.
-        let command = String::from_utf8_lossy(command);
-        let Some((key, value)) = command.split_once('=') else {
-            return Ok("expected KEY=VALUE".into());
-        };
+    // An error of `apply` would stop every node, so the leader refuses a bad command first.
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        parse(command).map(drop)
+    }
 
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<String> {
+        let (key, value) = parse(command)?;
         context.put(VALUES, key, value);
         Ok("stored".into())
     }
+}
+
+fn parse(command: &[u8]) -> MachineResult<(&str, &str)> {
+    let pair = str::from_utf8(command)?.split_once('=');
+    Ok(pair.ok_or("expected KEY=VALUE")?)
 }
 
 #[tokio::main]

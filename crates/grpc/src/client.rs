@@ -4,24 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks::node::NodeConfig;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::calls::attempt::REMOTE_CALL_BYTES;
-use crate::calls::request::{NewMember, check_command_len};
+use crate::calls::request::NewMember;
 use crate::error::{Error, ErrorKind, Result, is_from_node, is_tls_failure};
 use crate::generated::admin::admin_client::AdminClient as Stub;
-use crate::generated::admin::{AddRequest, Empty, MemberNumber, ProposeRequest, StatusResponse};
+use crate::generated::admin::{AddRequest, Empty, MemberNumber, StatusResponse};
 #[cfg(feature = "internal")]
 use crate::generated::admin::{EntriesRequest, EntriesResponse};
-use crate::net::budget::Budget;
 use crate::net::connector::{CONNECT_TIMEOUT, channel};
 use crate::net::tls::Tls;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
 use crate::service::TIMEOUT_KEY;
-use crate::shared::BUDGET_BYTES;
 use crate::status::settled_voters;
 
 /// The further time in which a node can report its own timeout, whose error says more than ours.
@@ -47,8 +43,6 @@ pub struct AdminClient {
     tls: Option<Tls>,
     channel: Arc<Mutex<Channel>>,
     timeout: Duration,
-    /// Lets a burst of commands wait here, because the node would refuse them.
-    commands: Arc<Budget>,
 }
 
 impl AdminClient {
@@ -64,7 +58,6 @@ impl AdminClient {
             tls: tls.cloned(),
             channel: Arc::new(Mutex::new(channel(address, tls, None)?)),
             timeout: DEFAULT_TIMEOUT,
-            commands: Arc::new(Budget::new(BUDGET_BYTES)),
         };
 
         // The channel connects at its first call. TCP and TLS each have a timeout.
@@ -127,39 +120,6 @@ impl AdminClient {
     pub async fn confirm_move(&self) -> Result<()> {
         let request = self.request(Empty {});
         self.wait(self.stub().confirm_move(request)).await.map(drop)
-    }
-
-    /// Replicates a command, and returns its [encoded output](crate::Output).
-    pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Vec<u8>> {
-        let command: Vec<u8> = command.into();
-        let default_len_max = NodeConfig::new("", 1).command_bytes_max();
-        check_command_len(command.len(), default_len_max)?;
-
-        // Limit the commands in flight. A command that times out while it waits here was never
-        // sent, so the caller knows that it has had no effect.
-        let start = Instant::now();
-        let reserving = self.commands.reserve(command.len() + REMOTE_CALL_BYTES);
-        let Ok(_reservation) = timeout(self.timeout, reserving).await else {
-            return Err(Error::unavailable(
-                "timed out while waiting for earlier requests",
-            ));
-        };
-
-        let time_left = self.timeout.saturating_sub(start.elapsed());
-        let client = self.with_timeout(time_left);
-        let request = client.request(ProposeRequest {
-            command: command.into(),
-        });
-
-        let call = async {
-            let mut chunks = self.stub().propose(request).await?.into_inner();
-            let mut output = Vec::new();
-            while let Some(chunk) = chunks.message().await? {
-                output.extend_from_slice(&chunk.output);
-            }
-            Ok(Response::new(output))
-        };
-        client.wait(call).await
     }
 
     /// Invites an empty node, and returns its number.

@@ -61,13 +61,14 @@ pub enum ErrorKind {
     OutcomeUnknown,
     /// There was no cluster, leader, connection or capacity before the timeout. Try again later.
     Unavailable,
-    /// The leader or too many voters lack disk space.
+    /// The proposing node, the leader or too many voters lack disk space.
     StorageFull,
     /// The call needs the leader, which [`Error::leader`] names.
     NotLeader,
     /// An option or argument is invalid.
     InvalidInput,
-    /// The leader's [preprocessor](crate::Options::preprocessor) has refused the command.
+    /// The leader's machine has refused the command in its
+    /// [check](raft_rocks::node::StateMachine::check_command).
     Rejected,
     /// One side has refused the certificate or the identity of the other.
     PermissionDenied,
@@ -242,13 +243,14 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())
 }
 
-impl From<raft_rocks::Error> for Error {
-    fn from(error: raft_rocks::Error) -> Self {
+impl From<raft_rocks::ErrorKind> for ErrorKind {
+    fn from(kind: raft_rocks::ErrorKind) -> Self {
         use raft_rocks::ErrorKind as StoreKind;
 
-        let kind = match error.kind() {
+        match kind {
             StoreKind::Busy | StoreKind::NotLeader => ErrorKind::Unavailable,
             StoreKind::StorageFull => ErrorKind::StorageFull,
+            StoreKind::Rejected => ErrorKind::Rejected,
             StoreKind::InvalidInput
             | StoreKind::NotFound
             | StoreKind::Compacted
@@ -257,7 +259,13 @@ impl From<raft_rocks::Error> for Error {
             StoreKind::AlreadyExists => ErrorKind::AlreadyExists,
             StoreKind::Corruption => ErrorKind::Corruption,
             _ => ErrorKind::Failed,
-        };
+        }
+    }
+}
+
+impl From<raft_rocks::Error> for Error {
+    fn from(error: raft_rocks::Error) -> Self {
+        let kind = error.kind().into();
         let text = error.to_string();
         Error {
             store_error: Some(Arc::new(error)),

@@ -1,7 +1,7 @@
 //! Runs a [`DurableNode`](raft_rocks::node::DurableNode) in a cluster over gRPC.
 //!
 //! The application supplies a state machine and a list of addresses. This crate adds an async
-//! [handle](Node), joins and replacements, the forwarding of commands, [mutual TLS](Tls), and a
+//! [handle](Node), joins and replacements, a fast failover, [mutual TLS](Tls), and a
 //! [service for administration](AdminClient). The chapter "A cluster over gRPC" in the book of
 //! [`raft_rocks`] has a whole program, and says how to operate it.
 //!
@@ -60,6 +60,7 @@ mod client;
 mod error;
 mod generated;
 mod lifecycle;
+mod machine;
 mod mailbox;
 mod members;
 #[cfg(feature = "metrics")]
@@ -69,7 +70,6 @@ mod missing_entries;
 mod net;
 mod node;
 mod options;
-mod output;
 mod service;
 mod shared;
 mod status;
@@ -79,11 +79,11 @@ pub use self::calls::request::NewMember;
 pub use self::client::AdminClient;
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::generated::admin as proto;
+pub use self::machine::Machine;
 pub use self::mailbox::Consistency;
 pub use self::net::tls::{Party, Tls};
 pub use self::node::Node;
 pub use self::options::Options;
-pub use self::output::{Machine, Output};
 pub use self::status::{Member, Phase, Status};
 
 /// Items for the tool and the tests of the same version. They are not part of the API.

@@ -9,12 +9,12 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use crate::calls::maintenance;
 use crate::error::{Error, Result};
+use crate::machine::Machine;
 use crate::members::callers::Callers;
 use crate::net::address::Address;
 use crate::net::renewal;
 use crate::net::server::serve;
 use crate::options::Options;
-use crate::output::Machine;
 use crate::service::routes;
 use crate::shared::Shared;
 use crate::worker::Worker;
@@ -131,7 +131,6 @@ async fn run(
     };
 
     let (close_result, ..) = tokio::join!(thread, background, certificates, port, gauges);
-    shared.close_leader_channel();
 
     // The cause of the stop takes precedence over a failure to close the store.
     let exit_result = shared

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use raft_rocks::RaftStore;
 use raft_rocks::node::Envelope;
@@ -28,14 +29,17 @@ pub enum Consistency {
     /// The query runs only on the leader, and sends no message. A leader that is cut off can return
     /// old data for two election timeouts, and so can one whose process was paused.
     Leader,
-    /// The query sees the commands that this node has applied, and needs no leader. On a follower,
-    /// it can even miss a proposal that has just returned there.
+    /// The query sees the commands that this node has applied, and needs no leader. They include
+    /// each command whose proposal has returned on this node.
     Local,
 }
 
 /// A function of the machine and the store. The machine's type is erased, so that only the thread
 /// and the handle are generic.
 pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore) + Send>;
+
+/// The output of a command, whose type is erased for the same reason.
+pub(crate) type AnyOutput = Box<dyn Any + Send>;
 
 /// A function that all attempts of a query share. The attempt that succeeds takes it. The caller
 /// owns it, because no budget can count the memory that it has captured.
@@ -51,31 +55,76 @@ pub(crate) enum Start {
     ConfirmMove,
 }
 
+/// A request to the node's thread, with the way back to its caller.
 pub(crate) enum Task {
     /// The guard is that of `Shared::first_start`, which must outlast a caller that gives up.
     Start {
         start: Start,
         _guard: OwnedMutexGuard<()>,
+        reply: Reply<()>,
     },
-    /// An action that only the leader can run. `sender` is the node that has requested it.
+    Propose {
+        command: Bytes,
+        route: Route,
+        reply: Reply<AnyOutput>,
+    },
+    /// An action that only the leader can run. `sender` is the node that has requested it. The
+    /// reply has the encoded table after an edit.
     Lead {
         action: Action,
         sender: Arc<Contact>,
+        reply: Reply<Vec<u8>>,
     },
-    Query(Consistency, Query),
-    Snapshot,
+    Query {
+        consistency: Consistency,
+        query: Query,
+        reply: Reply<()>,
+    },
+    /// The reply has the index of the snapshot.
+    Snapshot { reply: Reply<u64> },
+}
+
+impl Task {
+    pub(crate) fn fail(self, error: Error) {
+        match self {
+            Task::Start { reply, .. } | Task::Query { reply, .. } => reply.send(Err(error)),
+            Task::Propose { reply, .. } => reply.send(Err(error)),
+            Task::Lead { reply, .. } => reply.send(Err(error)),
+            Task::Snapshot { reply } => reply.send(Err(error)),
+        }
+    }
+
+    fn is_abandoned(&self) -> bool {
+        match self {
+            Task::Start { reply, .. } | Task::Query { reply, .. } => reply.is_abandoned(),
+            Task::Propose { reply, .. } => reply.is_abandoned(),
+            Task::Lead { reply, .. } => reply.is_abandoned(),
+            Task::Snapshot { reply } => reply.is_abandoned(),
+        }
+    }
+}
+
+/// Says what a node that does not lead does with a command.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Route {
+    Forward,
+    Redirect,
 }
 
 /// The way back to the caller of a task. A drop tells the caller that the outcome is unknown.
-pub(crate) struct Reply {
-    pub sender: oneshot::Sender<Result<Vec<u8>>>,
+pub(crate) struct Reply<T> {
+    pub sender: oneshot::Sender<Result<T>>,
     pub _reservation: Reservation,
 }
 
-impl Reply {
-    pub(crate) fn send(self, result: Result<Vec<u8>>) {
+impl<T> Reply<T> {
+    pub(crate) fn send(self, result: Result<T>) {
         // The caller may have given up.
         let _ = self.sender.send(result);
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.sender.is_closed()
     }
 }
 
@@ -102,7 +151,7 @@ pub(crate) struct Mailbox {
 #[derive(Default)]
 struct State {
     arrivals: Vec<(Arrival, Reservation)>,
-    tasks: VecDeque<(Task, Reply)>,
+    tasks: VecDeque<Task>,
     /// Whether the `DurableNode` has called its waker since the last `wait` returned.
     is_woken: bool,
     /// `Ok` after a requested stop, and otherwise the cause of the stop.
@@ -121,14 +170,14 @@ impl Mailbox {
     }
 
     /// Queues a task, or fails it at once if the node has stopped.
-    pub(crate) fn push_task(&self, task: Task, reply: Reply) {
+    pub(crate) fn push_task(&self, task: Task) {
         let mut state = self.state.lock();
         if state.exit_result.is_some() {
             drop(state);
-            return reply.send(Err(self.stopped_error()));
+            return task.fail(self.stopped_error());
         }
 
-        state.tasks.push_back((task, reply));
+        state.tasks.push_back(task);
         self.signal.notify_one();
     }
 
@@ -157,11 +206,11 @@ impl Mailbox {
     }
 
     /// Takes the oldest task whose caller still waits, and discards the tasks before it.
-    pub(crate) fn pop_task(&self) -> Option<(Task, Reply)> {
+    pub(crate) fn pop_task(&self) -> Option<Task> {
         loop {
-            let (task, reply) = self.state.lock().tasks.pop_front()?;
-            if !reply.sender.is_closed() {
-                return Some((task, reply));
+            let task = self.state.lock().tasks.pop_front()?;
+            if !task.is_abandoned() {
+                return Some(task);
             }
         }
     }
@@ -182,8 +231,8 @@ impl Mailbox {
         drop(state);
 
         self.signal.notify_one();
-        for (_, reply) in tasks {
-            reply.send(Err(self.stopped_error()));
+        for task in tasks {
+            task.fail(self.stopped_error());
         }
     }
 

@@ -148,7 +148,7 @@ pub(crate) async fn run(shared: &Shared, dir: PathBuf) {
 }
 
 /// Records a proposal that has ended with `result`, unless the caller was refused or redirected.
-pub(crate) fn record_proposal(shared: &Shared, took: Duration, result: &Result<Vec<u8>>) {
+pub(crate) fn record_proposal<T>(shared: &Shared, took: Duration, result: &Result<T>) {
     let Some(identity) = shared.identity.get() else {
         return;
     };

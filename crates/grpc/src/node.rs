@@ -15,15 +15,15 @@ use tonic::service::Routes;
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
-use crate::calls::request::{NewMember, decode};
+use crate::calls::request::NewMember;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::lifecycle::Lifecycle;
-use crate::mailbox::Consistency;
+use crate::machine::Machine;
+use crate::mailbox::{Consistency, Route};
 use crate::members::table::check_metadata;
 use crate::options::Options;
-use crate::output::Machine;
 use crate::shared::Shared;
 use crate::status::{Phase, Status};
 
@@ -115,8 +115,8 @@ impl<M: Machine> Node<M> {
     /// [`Options::without_listener`].
     ///
     /// Keep that server running until [`shutdown`](Self::shutdown) has returned. The handover needs
-    /// it, and the streams of the other nodes end only with the node. Set the server's
-    /// `http2_keepalive_interval`, or tonic's own shutdown waits forever for a frozen peer.
+    /// it, and the streams of the other nodes end only with the node. Give the server a deadline
+    /// from then on, because tonic's own shutdown waits for every client that keeps a stream open.
     pub fn routes(&self) -> Routes {
         let shared = self.shared();
         shared.has_shared_routes.store(true, Ordering::SeqCst);
@@ -126,8 +126,11 @@ impl<M: Machine> Node<M> {
 
 /// # Commands and queries
 impl<M: Machine> Node<M> {
-    /// Replicates a command, and returns the output of the leader's machine. A follower forwards
-    /// the command. The cluster applies it at most once.
+    /// Replicates a command, and returns the output of this node's machine. The cluster applies it
+    /// at most once. Afterwards, every query on this node sees it.
+    ///
+    /// A follower forwards the command, and finds it in its own log. It thus learns the outcome
+    /// even if the leader crashes, and repeats a command that the crash has dropped.
     ///
     /// A node has up to 16 MiB of commands in progress, and further calls wait. Concurrent calls
     /// can be applied in any order.
@@ -135,11 +138,14 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
     /// - [`ErrorKind::InvalidInput`]: the command is empty, or above 4 MiB less 1,280 bytes.
-    /// - [`ErrorKind::Rejected`]: the [preprocessor](Options::preprocessor) has refused it.
-    /// - [`ErrorKind::StorageFull`]: the cluster has lacked disk space until the timeout.
+    /// - [`ErrorKind::Rejected`]: the leader's machine has refused it in its
+    ///   [check](raft_rocks::node::StateMachine::check_command).
+    /// - [`ErrorKind::StorageFull`]: this node or the cluster has lacked disk space until the
+    ///   timeout.
+    /// - [`ErrorKind::Unavailable`], at once: this node's disk or thread has hung for an election
+    ///   timeout. Another member may take the command.
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
-        let command: Vec<u8> = command.into();
-        decode(self.call().propose(command.into()).await?)
+        self.propose_by(Route::Forward, command.into()).await
     }
 
     /// Replicates a command as [`propose`](Self::propose) does, but never forwards it.
@@ -147,8 +153,15 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// As `propose`. [`ErrorKind::NotLeader`]: send the client to [`Error::leader`].
     pub async fn propose_or_redirect(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
-        let command: Vec<u8> = command.into();
-        decode(self.call().propose_or_redirect(command.into()).await?)
+        self.propose_by(Route::Redirect, command.into()).await
+    }
+
+    async fn propose_by(&self, route: Route, command: Vec<u8>) -> Result<M::Output> {
+        // The mailbox erases the output's type, which is always that of `M`.
+        match self.call().propose(command, route).await?.downcast() {
+            Ok(output) => Ok(*output),
+            Err(_) => Err(Error::unknown("the output belongs to another machine")),
+        }
     }
 
     /// Calls `query` with the machine and the rows of this node, between two commands.

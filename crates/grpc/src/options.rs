@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::StoreOptions;
@@ -21,8 +20,6 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Keeps very short ticks from ending each connection before its handshakes are complete.
 const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
-type Preprocessor = dyn Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync;
 
 /// The options of a [`Node`](crate::Node). Pass the same ones at every start, which checks them.
 #[derive(Clone)]
@@ -42,7 +39,6 @@ pub struct Options {
     pub(crate) metadata: Option<Vec<u8>>,
     pub(crate) tick: Duration,
     pub(crate) timeout: Duration,
-    pub(crate) preprocessor: Option<Arc<Preprocessor>>,
     pub(crate) store: StoreOptions,
     pub(crate) node: NodeConfig,
 }
@@ -67,7 +63,6 @@ impl Options {
             metadata: None,
             tick: Duration::from_millis(100),
             timeout: DEFAULT_TIMEOUT,
-            preprocessor: None,
             store: StoreOptions::default(),
             // The cluster and the id are placeholders, which the node's start replaces.
             node: NodeConfig::new("", 1),
@@ -188,20 +183,6 @@ impl Options {
     /// Sets the timeout of each request, including its repetitions; the default is 10 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
-        self
-    }
-
-    /// Lets the leader change or reject each command before it is proposed, for example to add the
-    /// time. Set the same function on all members.
-    ///
-    /// The function runs on the node's thread, and must not block. It gets the original command
-    /// again if an attempt is repeated. An error or a panic ends only this proposal, as
-    /// [`ErrorKind::Rejected`](crate::ErrorKind::Rejected).
-    pub fn preprocessor(
-        mut self,
-        function: impl Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync + 'static,
-    ) -> Self {
-        self.preprocessor = Some(Arc::new(function));
         self
     }
 

@@ -7,7 +7,6 @@ mod access;
 mod admin;
 mod convert;
 mod peer;
-mod uploads;
 
 use std::sync::Arc;
 
@@ -21,12 +20,16 @@ use crate::shared::Shared;
 
 pub(crate) use self::admin::TIMEOUT_KEY;
 
-/// Returns both services. The limit on uploads covers only the service for administration, because
-/// nodes limit their own calls.
+/// The size of the largest request for administration. tonic reads a whole request before its
+/// handler can refuse it, and one connection can send a thousand at once.
+const ADMIN_REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// Returns both services.
 pub(crate) fn routes(shared: &Arc<Shared>) -> Routes {
     shared.callers.lock().begin_listening();
 
     let peer = PeerServer::new(PeerService::new(shared));
-    let admin = AdminServer::new(AdminService::new(shared));
-    uploads::limit(Routes::new(admin)).add_service(peer)
+    let admin = AdminServer::new(AdminService::new(shared))
+        .max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    Routes::new(admin).add_service(peer)
 }

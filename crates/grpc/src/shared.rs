@@ -10,7 +10,6 @@ use raft_rocks::raft::eraftpb::ConfState;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{Contact, Header, Invitation, MemberTable};
@@ -23,7 +22,7 @@ use crate::options::Options;
 use crate::status::{Member, Phase, Status};
 
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
-pub(crate) const BUDGET_BYTES: u32 = 16 << 20;
+const BUDGET_BYTES: u32 = 16 << 20;
 
 /// The receiver in the header of a call to a seed, whose Raft id the caller does not know.
 pub(crate) const ANY_RECEIVER: u64 = 0;
@@ -49,7 +48,7 @@ impl Identity {
 pub(crate) struct View {
     pub phase: Phase,
     pub raft: Option<raft_rocks::node::Status>,
-    /// The Raft id of the leader. It can be newer than that in `raft` while the thread hangs.
+    /// The Raft id of the leader.
     pub leader: Option<u64>,
     /// The term in which this node leads, once it has applied all commands of earlier terms.
     pub leading_term: Option<u64>,
@@ -80,15 +79,6 @@ pub(crate) struct Budgets {
     pub remote_calls: Budget,
 }
 
-/// The connection for forwarded requests.
-pub(crate) struct LeaderChannel {
-    pub leader: Contact,
-    /// How often the certificates had been renewed when the channel was created.
-    pub renewals: u64,
-    /// The `Arc` tells this channel from its successors.
-    pub channel: Arc<Channel>,
-}
-
 /// Invariant: the thread holds none of these locks while it calls the store or the machine.
 pub(crate) struct Shared {
     pub options: Options,
@@ -106,7 +96,6 @@ pub(crate) struct Shared {
     pub view: watch::Sender<View>,
     /// The Raft id of the leader. Unlike the view, it does not wake its watchers at each command.
     pub leader: watch::Sender<Option<u64>>,
-    pub leader_channel: Mutex<Option<LeaderChannel>>,
     /// Held during an attempt to create or to join a cluster.
     pub first_start: Arc<tokio::sync::Mutex<()>>,
     pub invitation: Mutex<Option<Invitation>>,
@@ -135,11 +124,10 @@ impl Shared {
                 messages: Budget::new(BUDGET_BYTES),
                 commands: Budget::new(BUDGET_BYTES),
                 other_requests: Budget::new(BUDGET_BYTES),
-                remote_calls: Budget::new(2 * BUDGET_BYTES),
+                remote_calls: Budget::new(BUDGET_BYTES),
             },
             view: watch::Sender::default(),
             leader: watch::Sender::default(),
-            leader_channel: Mutex::default(),
             first_start: Arc::default(),
             invitation: Mutex::default(),
             rival: Mutex::default(),
@@ -173,46 +161,32 @@ impl Shared {
                 return false;
             }
 
-            self.announce_leader(new.leader);
+            // This happens under the view's lock, so that a status never names an older leader than
+            // the one that requests use.
+            self.leader
+                .send_if_modified(|leader| std::mem::replace(leader, new.leader) != new.leader);
             *view = new;
             true
         });
-    }
-
-    /// Directs requests to the leader of `term`, if that term is newer than this node's. The
-    /// background task calls this while the node's thread hangs, for instance on its disk, because
-    /// that thread cannot notice an election.
-    pub(crate) fn learn_leader(&self, id: u64, term: u64) {
-        self.view.send_if_modified(|view| {
-            let is_newer = view.raft.as_ref().is_some_and(|raft| raft.term < term);
-            if view.phase == Phase::Stopped || !is_newer || view.leader == Some(id) {
-                return false;
-            }
-
-            self.announce_leader(Some(id));
-            view.leader = Some(id);
-            view.leading_term = None;
-            true
-        });
-    }
-
-    /// Sets `self.leader`, and wakes its watchers if it has changed. The caller must hold the
-    /// view's lock, so that a status never names an older leader than the one that requests use.
-    fn announce_leader(&self, id: Option<u64>) {
-        let has_changed = self
-            .leader
-            .send_if_modified(|leader| std::mem::replace(leader, id) != id);
-
-        // A fault of the connections may have caused the election, and the same node can win it.
-        if has_changed {
-            self.close_leader_channel();
-        }
     }
 
     /// Returns whether the thread has been in one step for so long that it may have missed an
     /// election.
     pub(crate) fn is_thread_hanging(&self) -> bool {
         self.mailbox.busy_time() > self.options.election_timeout()
+    }
+
+    /// Describes the wait of a node whose thread or disk has hung for an election timeout.
+    pub(crate) fn hang_reason(&self) -> Option<String> {
+        let disk_wait = self.disk_wait(&self.view.borrow());
+        let hangs = disk_wait > self.options.election_timeout();
+        hangs
+            .then(|| format!("its disk or its state machine has not responded for {disk_wait:.1?}"))
+    }
+
+    pub(crate) fn takes_no_commands(&self, reason: &str) -> Error {
+        let address = &self.options.address;
+        Error::unavailable(format!("the node at {address} takes no commands: {reason}"))
     }
 
     pub(crate) fn phase(&self) -> Phase {
@@ -256,17 +230,6 @@ impl Shared {
 
     pub(crate) fn table(&self) -> Arc<MemberTable> {
         Arc::clone(self.address_book.lock().table())
-    }
-
-    pub(crate) fn close_leader_channel(&self) {
-        *self.leader_channel.lock() = None;
-    }
-
-    /// Lets the next forwarded request connect again, unless `channel` is replaced already.
-    pub(crate) fn discard_leader_channel(&self, channel: &Arc<Channel>) {
-        self.leader_channel
-            .lock()
-            .take_if(|cached| Arc::ptr_eq(&cached.channel, channel));
     }
 
     pub(crate) fn leader_contact(&self) -> Option<Contact> {

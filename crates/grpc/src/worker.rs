@@ -21,9 +21,9 @@ use raft_rocks::{CorruptionPolicy, RaftMachineStorage, ScrubPolicy, StoreOptions
 use self::event_loop::EventLoop;
 use self::start::Opened;
 use crate::error::{Error, ErrorKind, Result};
+use crate::machine::Machine;
 use crate::mailbox::Task;
 use crate::options::Options;
-use crate::output::Machine;
 use crate::shared::Shared;
 
 pub(crate) struct Worker<M: Machine> {
@@ -104,17 +104,22 @@ fn wait_for_start<M: Machine>(
         .wait(Instant::now() + shared.options.election_timeout())
         .is_some()
     {
-        let Some((task, reply)) = shared.mailbox.pop_task() else {
+        let Some(task) = shared.mailbox.pop_task() else {
             continue;
         };
-        let Task::Start { start, _guard } = task else {
-            reply.send(Err(shared.not_running()));
+        let Task::Start {
+            start,
+            _guard,
+            reply,
+        } = task
+        else {
+            task.fail(shared.not_running());
             continue;
         };
 
         return match start::begin(shared, machine, start) {
             Ok(event_loop) => {
-                reply.send(Ok(Vec::new()));
+                reply.send(Ok(()));
                 Ok(Some(event_loop))
             }
             Err(error) => {

@@ -8,6 +8,8 @@
 //!   for the machine to reach that index. One such request serves all earlier reads.
 //! - A handover waits until the node reports its result.
 //!
+//! A command that this node forwards waits in the [proposer](crate::node::forwarding) instead.
+//!
 //! Every request can also time out. The outcomes collect until [`Requests::take_ended`].
 
 use std::collections::VecDeque;
@@ -16,9 +18,10 @@ use raft::eraftpb::Entry;
 use raft::{Raft, ReadState, Storage};
 
 use crate::error::{Error, Result};
+use crate::node::forwarding::messages::Refusal;
 
 /// The time after which a request ends without a result, in election timeouts.
-const TIMEOUT_ELECTIONS: u64 = 4;
+pub(in crate::node) const TIMEOUT_ELECTIONS: u64 = 4;
 
 /// Identifies a request to a [`DurableNode`](crate::node::DurableNode). Other nodes and other
 /// starts of this node return different ids.
@@ -48,6 +51,8 @@ pub enum Outcome<T> {
     HandedOver,
     /// The request has had no effect and will have none, so it is safe to retry.
     Dropped,
+    /// The leader has refused the forwarded command, which has had no effect and will have none.
+    Refused(Refusal),
     /// The request may have had its effect, or may have it later. Retry a command only if the
     /// machine recognises repeated ones, for example by a client id and a sequence number.
     Unknown,
@@ -60,7 +65,9 @@ struct PendingRequest {
 }
 
 struct PendingProposal {
-    request: PendingRequest,
+    /// `None` for the commands of another member, which count only in `check_load`.
+    id: Option<RequestId>,
+    start_tick: u64,
     term: u64,
     index: u64,
     /// The ticks for which the entry has waited for this node's disk.
@@ -129,27 +136,41 @@ impl<T> Requests<T> {
         self.last_number
     }
 
-    fn new_request(&mut self) -> PendingRequest {
-        let id = RequestId {
+    pub(in crate::node) fn new_id(&mut self) -> RequestId {
+        RequestId {
             start: self.start,
             number: self.next_number(),
-        };
+        }
+    }
+
+    fn new_request(&mut self) -> PendingRequest {
         PendingRequest {
-            id,
+            id: self.new_id(),
             start_tick: self.ticks,
         }
     }
 
     /// Registers a request for the entry that this leader has just appended to its log.
     pub(in crate::node) fn add_proposal<S: Storage>(&mut self, raft: &Raft<S>) -> RequestId {
-        let request = self.new_request();
-        self.push_proposal(request, raft);
-        request.id
+        let id = self.new_id();
+        self.push_proposal(Some(id), self.ticks, raft);
+        id
     }
 
-    fn push_proposal<S: Storage>(&mut self, request: PendingRequest, raft: &Raft<S>) {
+    /// Lets the forwarded commands that this leader has just appended count towards its load.
+    pub(in crate::node) fn add_forwarded<S: Storage>(&mut self, raft: &Raft<S>) {
+        self.push_proposal(None, self.ticks, raft);
+    }
+
+    fn push_proposal<S: Storage>(
+        &mut self,
+        id: Option<RequestId>,
+        start_tick: u64,
+        raft: &Raft<S>,
+    ) {
         self.proposals.push_back(PendingProposal {
-            request,
+            id,
+            start_tick,
             term: raft.term,
             index: raft.raft_log.last_index(),
             disk_ticks: 0,
@@ -166,7 +187,7 @@ impl<T> Requests<T> {
     /// Lets the held change wait for the entry that this leader has just appended to its log.
     pub(in crate::node) fn propose_held_change<S: Storage>(&mut self, raft: &Raft<S>) {
         if let Some(request) = self.held_change.take() {
-            self.push_proposal(request, raft);
+            self.push_proposal(Some(request.id), request.start_tick, raft);
         }
     }
 
@@ -202,7 +223,7 @@ impl<T> Requests<T> {
         // All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
         // equal disk can take twice as long as this node, because the entry may just miss a sync.
         let sync_ticks = 2 * oldest.disk_ticks;
-        let waited_ticks = self.ticks - oldest.request.start_tick;
+        let waited_ticks = self.ticks - oldest.start_tick;
         if waited_ticks > self.election_ticks / 2 + sync_ticks {
             return Err(Error::busy(
                 "its oldest proposal still waits for the followers",
@@ -233,9 +254,9 @@ impl<T> Requests<T> {
         let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
 
         // Ends a request if the timeout has passed since `since_tick`, and returns whether it has.
-        let mut expire = |id: RequestId, since_tick: u64, outcome| {
+        let mut expire = |id: Option<RequestId>, since_tick: u64, outcome| {
             let has_expired = self.ticks - since_tick >= timeout;
-            if has_expired {
+            if has_expired && let Some(id) = id {
                 self.ended.push((id, outcome));
             }
             has_expired
@@ -243,18 +264,19 @@ impl<T> Requests<T> {
 
         // The timeout of a proposal or a change begins again whenever a proposal succeeds.
         self.proposals.retain(|proposal| {
-            let since_tick = proposal.request.start_tick.max(self.last_success_tick);
-            !expire(proposal.request.id, since_tick, Outcome::Unknown)
+            let since_tick = proposal.start_tick.max(self.last_success_tick);
+            !expire(proposal.id, since_tick, Outcome::Unknown)
         });
         self.change.take_if(|change| {
             let since_tick = change.start_tick.max(self.last_success_tick);
-            expire(change.id, since_tick, Outcome::Unknown)
+            expire(Some(change.id), since_tick, Outcome::Unknown)
         });
 
         self.handovers
-            .retain(|handover| !expire(handover.id, handover.start_tick, Outcome::Unknown));
-        self.reads
-            .retain(|read| !expire(read.request.id, read.request.start_tick, Outcome::Dropped));
+            .retain(|handover| !expire(Some(handover.id), handover.start_tick, Outcome::Unknown));
+        self.reads.retain(|PendingRead { request, .. }| {
+            !expire(Some(request.id), request.start_tick, Outcome::Dropped)
+        });
     }
 
     /// Ends the proposal of an applied command.
@@ -294,7 +316,8 @@ impl<T> Requests<T> {
     /// higher index: terms never decrease in a log, so they can no longer be committed.
     fn take_proposal(&mut self, entry: &Entry) -> Option<PendingRequest> {
         while let Some(&PendingProposal {
-            request,
+            id,
+            start_tick,
             term,
             index,
             ..
@@ -304,9 +327,11 @@ impl<T> Requests<T> {
             self.proposals.pop_front();
             if (term, index) == (entry.term, entry.index) {
                 self.last_success_tick = self.ticks;
-                return Some(request);
+                return id.map(|id| PendingRequest { id, start_tick });
             }
-            self.ended.push((request.id, Outcome::Dropped));
+            if let Some(id) = id {
+                self.ended.push((id, Outcome::Dropped));
+            }
         }
         None
     }
@@ -318,8 +343,8 @@ impl<T> Requests<T> {
         self.end_change(Outcome::Unknown);
         self.proposals.retain(|proposal| {
             let is_later = proposal.index > snapshot_index;
-            if !is_later {
-                self.ended.push((proposal.request.id, Outcome::Unknown));
+            if !is_later && let Some(id) = proposal.id {
+                self.ended.push((id, Outcome::Unknown));
             }
             is_later
         });

@@ -43,6 +43,7 @@ pub(in crate::node) fn outcome_label<T>(outcome: &Outcome<T>) -> &'static str {
         Outcome::MembersChanged => "members_changed",
         Outcome::HandedOver => "handed_over",
         Outcome::Dropped => "dropped",
+        Outcome::Refused(_) => "refused",
         Outcome::Unknown => "unknown",
     }
 }
@@ -53,6 +54,7 @@ pub(in crate::node) fn refusal_label(kind: ErrorKind) -> &'static str {
         ErrorKind::Busy => "busy",
         ErrorKind::StorageFull => "storage_full",
         ErrorKind::InvalidInput => "invalid_input",
+        ErrorKind::Rejected => "rejected",
         _ => "failed",
     }
 }

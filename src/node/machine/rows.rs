@@ -100,6 +100,12 @@ pub trait RowMachine {
     /// snapshots stop older nodes, and a start that no longer names it fails.
     fn families(&self) -> Vec<&str>;
 
+    /// Checks or changes a command on the leader, as [`StateMachine::check_command`] does.
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        let _ = command;
+        Ok(())
+    }
+
     /// Applies a committed command, as [`StateMachine::apply`] does.
     fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Self::Output>;
 
@@ -113,6 +119,10 @@ pub trait RowMachine {
 #[diagnostic::do_not_recommend]
 impl<M: RowMachine> StateMachine for M {
     type Output = <M as RowMachine>::Output;
+
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        RowMachine::check_command(self, command)
+    }
 
     fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Self::Output> {
         let output = RowMachine::apply(self, command, context)?;

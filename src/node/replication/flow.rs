@@ -44,6 +44,8 @@ pub(super) struct Flow {
     in_flight_bytes: u64,
     /// The commit index in the last append.
     sent_commit: u64,
+    /// The index of the last command that the follower has forwarded, and whose commit it awaits.
+    pub awaited_index: u64,
     pub pacing: Pacing,
     /// Whether the follower has rejected an append since it last acknowledged a new entry.
     has_rejected: bool,
@@ -65,6 +67,7 @@ impl Flow {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             sent_commit: 0,
+            awaited_index: 0,
             pacing: Pacing::new(raft.heartbeat_timeout(), raft.election_timeout()),
             has_rejected: false,
             probe_tick: 0,
@@ -78,6 +81,12 @@ impl Flow {
     /// timeout.
     pub(super) fn is_stalled<S: Storage>(&self, raft: &Raft<S>) -> bool {
         self.stalled_ticks >= raft.election_timeout()
+    }
+
+    /// Returns whether a new commit index may end commands that the follower has forwarded. Their
+    /// callers wait, so neither `skip_bcast_commit` nor a sync of the leader may delay that index.
+    pub(super) fn has_awaited_commit<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        self.sent_commit < raft.raft_log.committed.min(self.awaited_index)
     }
 
     /// Advances the timers while the follower lacks entries, and adapts the retry timeout to the
@@ -189,7 +198,7 @@ impl Flow {
 
             let has_new_entries = progress.next_idx <= last_index;
             let has_new_commit = self.sent_commit < commit && raft.should_bcast_commit();
-            if !has_new_entries && !has_new_commit {
+            if !has_new_entries && !has_new_commit && !self.has_awaited_commit(raft) {
                 return;
             }
             if progress.state != ProgressState::Replicate || self.is_window_full(window) {

@@ -445,13 +445,22 @@ impl Followers {
     }
 
     /// Continues to send to the followers that were not sent all entries in the last
-    /// [`replicate`](Self::replicate). The other followers get newer entries only in the next one.
+    /// [`replicate`](Self::replicate), or that await a new commit index. The other followers get
+    /// newer entries only in the next one.
     pub(in crate::node) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
         for (id, follower) in &mut self.by_id {
             let progress = raft.prs().get(*id);
-            if progress.is_some_and(|progress| progress.next_idx <= self.replicated_index) {
+            let lags = progress.is_some_and(|progress| progress.next_idx <= self.replicated_index);
+            if lags || follower.flow.has_awaited_commit(raft) {
                 follower.send(raft, self.window, self.replicated_index);
             }
+        }
+    }
+
+    /// Notes that a follower has forwarded the command at `index`, and waits for its commit.
+    pub(in crate::node) fn await_commit(&mut self, id: u64, index: u64) {
+        if let Some(follower) = self.by_id.get_mut(&id) {
+            follower.flow.awaited_index = index;
         }
     }
 

@@ -29,9 +29,8 @@ struct Node {
 }
 
 pub struct Cluster {
-    /// The presumed leader. The client tries the next node when this one is down or refuses a
-    /// write.
-    pub leader: u64,
+    /// The node that gets the writes. The client tries the next one when it is down or refuses one.
+    target: u64,
     pub ledger: Ledger,
     pub kills: usize,
     /// Whether the client keeps sending writes.
@@ -52,7 +51,7 @@ impl Cluster {
     pub fn new(nodes_max: usize) -> Result<Self> {
         let (sender, lines) = channel();
         Ok(Cluster {
-            leader: 1,
+            target: 1,
             ledger: Ledger::default(),
             kills: 0,
             has_load: true,
@@ -113,13 +112,22 @@ impl Cluster {
     pub fn request(&mut self, id: Option<u64>, request: &str) -> Result<String> {
         let step_start = Instant::now();
         loop {
-            self.send(id.unwrap_or(self.leader), request)?;
+            let receiver = match id {
+                Some(id) => id,
+                None => self.leader()?,
+            };
+            self.send(receiver, request)?;
             while self.is_pending(request) {
                 if let Some(response) = self.poll(step_start)? {
                     return Ok(response);
                 }
             }
         }
+    }
+
+    /// Returns the leader that the target of the writes knows.
+    pub fn leader(&mut self) -> Result<u64> {
+        Ok(self.request(Some(self.target), "leader")?.parse()?)
     }
 
     fn is_pending(&self, request: &str) -> bool {
@@ -135,21 +143,21 @@ impl Cluster {
     }
 
     fn try_next_node(&mut self) {
-        let mut candidates = self.nodes.range(self.leader + 1..).chain(&self.nodes);
+        let mut candidates = self.nodes.range(self.target + 1..).chain(&self.nodes);
         if let Some((id, _)) = candidates.next() {
-            self.leader = *id;
+            self.target = *id;
         }
         self.paused_until = Instant::now() + RETRY_PAUSE;
     }
 
-    /// Sends writes until the leader has [`CONCURRENT_WRITES`] pending requests.
+    /// Sends writes until the target has [`CONCURRENT_WRITES`] pending requests.
     fn add_load(&mut self) -> Result<()> {
-        match self.nodes.get(&self.leader) {
+        match self.nodes.get(&self.target) {
             None => self.try_next_node(),
-            Some(leader) if self.has_load && Instant::now() >= self.paused_until => {
-                for _ in leader.pending.len()..CONCURRENT_WRITES {
+            Some(target) if self.has_load && Instant::now() >= self.paused_until => {
+                for _ in target.pending.len()..CONCURRENT_WRITES {
                     self.sent_writes += 1;
-                    self.send(self.leader, &format!("append list {}", self.sent_writes))?;
+                    self.send(self.target, &format!("append list {}", self.sent_writes))?;
                 }
             }
             Some(_) => {}
@@ -187,7 +195,7 @@ impl Cluster {
             }
             (Some(value), "refused") => {
                 self.ledger.refused.insert(value.parse()?);
-                if id == self.leader {
+                if id == self.target {
                     self.try_next_node();
                 }
             }

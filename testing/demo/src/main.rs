@@ -27,9 +27,9 @@ fn main() -> Result<()> {
     }
     cluster.write(writes)?;
 
-    let follower = cluster.leader % 3 + 1;
+    let follower = cluster.leader()? % 3 + 1;
     kill_and_restart(&mut cluster, "follower", follower, writes)?;
-    let leader = cluster.leader;
+    let leader = cluster.leader()?;
     kill_and_restart(&mut cluster, "leader", leader, writes)?;
 
     cluster.say("node 4 joins as a learner, gets a snapshot, and becomes a voter");
@@ -37,7 +37,7 @@ fn main() -> Result<()> {
     cluster.request(None, "learner 4")?;
     cluster.request(None, "voter 4")?;
     cluster.write(writes)?;
-    let leader = cluster.leader;
+    let leader = cluster.leader()?;
     kill_and_restart(&mut cluster, "leader", leader, writes)?;
 
     cluster.say("kill -9 of all nodes, and their restart");

@@ -63,7 +63,6 @@ fn fixed_command_line_restarts_a_node_and_never_bootstraps_one() {
     let mut node = start();
     node.send("bootstrap");
     assert!(node.ask("status").starts_with("ok"));
-    assert!(node.ask("append key").contains("KEY VALUE"));
     drop(node);
     assert!(start().ask("status").starts_with("ok"));
 
@@ -81,6 +80,10 @@ fn node_responds_to_a_leader_whose_address_it_lacks() {
     let mut majority = [1, 2].map(|id| Node::start(dir.path(), id, &addresses));
     majority.iter_mut().for_each(|node| node.send("bootstrap"));
     ask_any(&mut majority, "append fruit apple");
+    for node in &mut majority {
+        let refusal = || node.ask("append key").contains("KEY VALUE").then_some(());
+        until_blocking("the refusal of the leader's check", refusal);
+    }
 
     // Only the third of the five addresses keeps its place.
     addresses.reverse();

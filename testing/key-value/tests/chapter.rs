@@ -73,7 +73,12 @@ fn three_processes_form_a_cluster_that_survives_a_kill() {
     }
 
     first.ask_until("put colour=blue", "stored");
-    first.ask_until("put colour", "expected KEY=VALUE");
+    for terminal in [&mut first, &mut second] {
+        let is_rejected = |text: &String| text.contains("Rejected") && text.contains("KEY=VALUE");
+        until_blocking("a refusal", || {
+            Some(terminal.ask("put colour")).filter(is_rejected)
+        });
+    }
 
     drop(second);
     third.ask_until("get colour", "blue");

@@ -27,8 +27,9 @@ const STEPS_PER_OCCASIONAL_CALL: usize = 20;
 /// Returns the time between two calls on each member.
 pub fn call_interval(kind: Kind) -> Duration {
     match kind {
-        Kind::DurableNode | Kind::RawNodes => Duration::from_millis(5),
-        // All members accept swaps, so the cluster gets about as many as with the other kinds.
+        Kind::RawNodes => Duration::from_millis(5),
+        // All members of these kinds accept swaps, which cost more than reads.
+        Kind::DurableNode => Duration::from_millis(10),
         Kind::Grpc => Duration::from_millis(15),
     }
 }
@@ -60,8 +61,8 @@ impl Clients {
         }
     }
 
-    /// Begins swaps or reads on each member. The runtime forwards a swap, which the other kinds
-    /// accept only if they take themselves for the leader.
+    /// Begins swaps or reads on each member. A `RawNode` accepts a swap only if it takes itself for
+    /// the leader, while the other kinds forward it.
     pub fn step(&mut self, cluster: &Cluster) {
         self.steps += 1;
         if self.steps.is_multiple_of(CALLS_PER_KEY) {

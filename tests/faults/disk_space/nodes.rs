@@ -2,7 +2,7 @@
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
 use raft_rocks::BulkWrite;
-use raft_rocks::ErrorKind::{Failed, NotLeader, StorageFull};
+use raft_rocks::ErrorKind::{Failed, StorageFull};
 use raft_rocks::node::Outcome;
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{until_blocking, until_work_ends};
@@ -224,7 +224,12 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
         // snapshot and the leader's empty entry.
         assert_eq!(cluster.outcome(request), Some(Outcome::Applied((3, 1))));
         // The full leader has handed over to the only node with space.
-        assert_refused(cluster.node(1).propose("x"), NotLeader, "node 3");
+        assert_eq!(cluster.leader(), Some(3));
+        assert_refused(
+            cluster.node(1).propose("x"),
+            StorageFull,
+            "its disk is full",
+        );
 
         disks[..2].iter().for_each(|disk| disk.make_room(0));
         wait_for_counts(cluster, [2; 3]);

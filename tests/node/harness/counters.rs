@@ -203,6 +203,19 @@ impl StateMachine for Machine {
     /// The index of the command, and the new count.
     type Output = (u64, u64);
 
+    /// Does to some commands what their names say.
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        match command.as_slice() {
+            b"refused" => return Err("as commanded".into()),
+            b"panicking" => panic!("as commanded"),
+            b"emptied" => command.clear(),
+            b"inflated" => command.resize(5 << 20, b' '),
+            b"renamed" => *command = "new-name".into(),
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<(u64, u64)> {
         let name = str::from_utf8(command.split(|byte| *byte == b' ').next().unwrap())?;
         if name == RESET && self.place.is_in_store() {

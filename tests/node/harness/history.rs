@@ -1,6 +1,6 @@
 //! The events that all nodes have to agree with.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
@@ -15,6 +15,11 @@ pub enum Request {
     Proposal {
         index: u64,
         term: u64,
+    },
+    /// A command of a follower. Its tag is unknown until its forward leaves.
+    Forwarded {
+        command: Vec<u8>,
+        tag: Option<Vec<u8>>,
     },
     /// A configuration change that has no entry yet. The log ended before `index` at the request.
     HeldChange {
@@ -41,6 +46,8 @@ pub enum Request {
 /// 6. An outcome is true, and a read sees all entries that were committed before it began.
 /// 7. The membership data of a node is committed, and never gets older. It is at least as new as the
 ///    applied entries, unless a plain `RawNode` may have dropped it.
+/// 8. A forwarded command is committed at most once, and never if it has ended without an effect.
+///    That holds up to the final log, because each later commit is checked too.
 pub struct History {
     pub has_plain_nodes: bool,
     /// The committed membership data, by index.
@@ -48,6 +55,10 @@ pub struct History {
     /// The index of the last membership data of each node.
     membership_indexes: BTreeMap<u64, u64>,
     pub entries: BTreeMap<u64, Entry>,
+    /// The indexes of the committed entries that have a tag, by that tag.
+    forwarded: BTreeMap<Vec<u8>, u64>,
+    /// The tags of the commands that have ended without an effect.
+    without_effect: BTreeSet<Vec<u8>>,
     /// The configurations, by the index from which they are in force.
     configurations: BTreeMap<u64, ConfState>,
     /// A node that only computes the configurations.
@@ -88,6 +99,8 @@ impl History {
             membership_values: [(0, Vec::new())].into(),
             membership_indexes: BTreeMap::new(),
             entries: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
+            without_effect: BTreeSet::new(),
             configurations: [(0, first)].into(),
             changer: RawNode::new(&Config::new(u64::MAX), storage, &logger).unwrap(),
             leaders: BTreeMap::new(),
@@ -127,12 +140,23 @@ impl History {
         self.entries.last_key_value().map_or(1, |(index, _)| *index)
     }
 
-    /// Records an entry that a node has committed, and checks invariant 1.
+    /// Records an entry that a node has committed, and checks invariants 1 and 8.
     pub fn on_committed(&mut self, entry: &Entry) {
         assert!(entry.index <= self.committed() + 1, "the history has a gap");
         if let Some(known) = self.entries.insert(entry.index, entry.clone()) {
             assert!(known == *entry, "two entries at index {}", entry.index);
             return;
+        }
+
+        if !entry.context.is_empty() {
+            let tag = entry.context.to_vec();
+            let index = entry.index;
+            assert!(
+                !self.without_effect.contains(&tag),
+                "entry {index} was said to have no effect"
+            );
+            let earlier = self.forwarded.insert(tag, index);
+            assert_eq!(earlier, None, "entry {index} repeats a forwarded command");
         }
 
         let changer = &mut self.changer;
@@ -307,12 +331,12 @@ impl History {
 
     /// Checks an outcome on a node whose data is at `applied`, and returns the name of its kind.
     pub fn check_outcome(
-        &self,
+        &mut self,
         request: &Request,
         outcome: &Outcome<(u64, u64)>,
         applied: u64,
     ) -> &'static str {
-        use Request::{Handover, HeldChange, Proposal, Read};
+        use Request::{Forwarded, Handover, HeldChange, Proposal, Read};
 
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
@@ -336,6 +360,9 @@ impl History {
                 };
                 (is_replaced, "dropped proposals")
             }
+            (Forwarded { command, tag }, _) => {
+                self.judge_forwarded(command, tag.as_ref().unwrap(), outcome, applied)
+            }
             (HeldChange { .. }, Outcome::Dropped) => (true, "dropped changes"),
             (Handover { term }, Outcome::HandedOver) => {
                 (self.entries[&applied].term > *term, "handovers")
@@ -346,5 +373,29 @@ impl History {
 
         assert!(is_true, "{request:?} ends as {outcome:?} at {applied}");
         kind
+    }
+
+    /// Returns whether the outcome of a forwarded command is true so far, and the name of its kind.
+    fn judge_forwarded(
+        &mut self,
+        command: &[u8],
+        tag: &[u8],
+        outcome: &Outcome<(u64, u64)>,
+        applied: u64,
+    ) -> (bool, &'static str) {
+        let kind = match (outcome, self.forwarded.get(tag)) {
+            (Outcome::Applied(output), Some(&index)) => {
+                let count = self.counters_at(index)[str::from_utf8(command).unwrap()];
+                let is_own = self.entries[&index].data == command && index <= applied;
+                return (is_own && *output == (index, count), "forwarded results");
+            }
+            (Outcome::Unknown, _) => return (true, "unknown forwards"),
+            (Outcome::Dropped, None) => "dropped forwards",
+            (Outcome::Refused(_), None) => "refused forwards",
+            _ => return (false, ""),
+        };
+
+        self.without_effect.insert(tag.into());
+        (true, kind)
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::Receiver;
 
-use raft::RawNode;
-use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
+use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
+use raft::{RawNode, StateRole};
 use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, Status};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::DEADLINE;
@@ -81,6 +81,13 @@ impl Running {
         }
     }
 
+    /// Reports a dead node, unless this is a plain one.
+    pub fn report_dead(&mut self, id: u64) {
+        if let Durable(node, _) = self {
+            node.report_dead(id);
+        }
+    }
+
     pub fn take_request(&mut self, id: RequestId) -> Request {
         match self {
             Durable(_, requests) => requests.remove(&id).unwrap(),
@@ -129,10 +136,21 @@ impl Running {
         }
     }
 
+    /// Proposes a command. A plain follower does nothing, because raft-rs would forward it in a way
+    /// that the network can repeat.
     pub fn propose(&mut self, command: Vec<u8>) {
+        let is_leader = self.raw().raft.state == StateRole::Leader;
         match self {
-            Durable(node, requests) => requests.extend(proposal(node.propose(command), node)),
-            Plain(node, ..) => drop(node.raw.propose(vec![], command)),
+            Durable(node, requests) if is_leader => {
+                requests.extend(proposal(node.propose(command), node))
+            }
+            Durable(node, requests) => {
+                if let Some((id, _)) = proposal(node.propose(command.clone()), node) {
+                    requests.insert(id, Request::Forwarded { command, tag: None });
+                }
+            }
+            Plain(node, ..) if is_leader => drop(node.raw.propose(vec![], command)),
+            Plain(..) => {}
         }
     }
 
@@ -183,7 +201,12 @@ impl Running {
         send: impl Fn(Envelope),
     ) -> Result<Ended> {
         match self {
-            Durable(node, _) => Ok(node.handle_readies(send)?),
+            Durable(node, requests) => Ok(node.handle_readies(|envelope| {
+                if envelope.is_forward() {
+                    notice_tags(requests, envelope.message());
+                }
+                send(envelope);
+            })?),
             Plain(node, channel, ended) => {
                 let send = |message| send(Envelope::from_plain(&config.cluster, message).unwrap());
                 for written in ended.drain(..writes.min(ended.len())) {
@@ -206,6 +229,22 @@ impl Running {
                 node.snapshot_and_compact(config.kept_entries.unwrap_or(10_000))?;
                 Ok(Vec::new())
             }
+        }
+    }
+}
+
+/// Gives the tags in a forward to the oldest requests that lack one. A fence has no request.
+fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Message) {
+    let numbered = forward.entries.iter().zip(forward.index..);
+    let mut commands = numbered.filter(|(entry, _)| !entry.data.is_empty());
+
+    for request in requests.values_mut() {
+        if let Request::Forwarded {
+            tag: tag @ None, ..
+        } = request
+            && let Some((_, number)) = commands.next()
+        {
+            *tag = Some([&forward.context[..], &number.to_be_bytes()].concat());
         }
     }
 }
@@ -269,8 +308,10 @@ fn proposal(
     let index = raft.raft_log.last_index();
     let term = raft.term;
     let is_poisoned = || node.storage().store().health().failure.is_some();
+    let is_leader = raft.state == StateRole::Leader;
     match result {
         Err(e) if matches!(e.kind(), ErrorKind::Busy | ErrorKind::InvalidInput) => None,
+        Err(e) if e.kind() == ErrorKind::NotLeader && !is_leader => None,
         // An injected fault has poisoned the store. The next Ready fails too, and is checked.
         Err(e) if e.kind() == ErrorKind::Failed && is_poisoned() => None,
         result => Some((result.unwrap(), Request::Proposal { index, term })),

@@ -6,8 +6,8 @@ use raft_rocks::RaftStore;
 use raft_rocks::internal::EntrySupplier;
 use raft_rocks_grpc::proto::admin_server::{Admin, AdminServer};
 use raft_rocks_grpc::proto::{
-    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, OutputChunk, ProposeRequest,
-    SnapshotResponse, StatusResponse,
+    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, SnapshotResponse,
+    StatusResponse,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -58,8 +58,6 @@ fn unused<T>() -> Reply<T> {
 
 #[tonic::async_trait]
 impl Admin for Service {
-    type ProposeStream = tonic::Streaming<OutputChunk>;
-
     async fn status(&self, _: Request<Empty>) -> Reply<StatusResponse> {
         Ok(Response::new(StatusResponse::default()))
     }
@@ -93,10 +91,6 @@ impl Admin for Service {
     }
 
     async fn confirm_move(&self, _: Request<Empty>) -> Reply<Empty> {
-        unused()
-    }
-
-    async fn propose(&self, _: Request<ProposeRequest>) -> Reply<Self::ProposeStream> {
         unused()
     }
 

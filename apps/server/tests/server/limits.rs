@@ -3,7 +3,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use raft_rocks_grpc::{AdminClient, ErrorKind};
 use raft_rocks_server::testing::{Server, exchange};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -147,22 +146,4 @@ fn client_beyond_the_limit_is_refused_at_once_until_another_leaves() {
 
     idle.pop();
     until_reply(node, "PING", "+PONG\r\n");
-}
-
-#[test]
-fn leader_refuses_a_command_that_is_no_list_of_writes() {
-    let cluster = Cluster::of(1, "");
-    let node = &cluster.nodes[0];
-
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let connect = || {
-        runtime
-            .block_on(AdminClient::connect(&node.peer, None))
-            .ok()
-    };
-    let client = until_blocking("a connection", connect);
-    let refusal = runtime.block_on(client.propose("nonsense")).unwrap_err();
-
-    assert_eq!(refusal.kind(), ErrorKind::Rejected);
-    assert_reply(node, "SET k v", "+OK\r\n");
 }

@@ -264,7 +264,10 @@ async fn lock_first_start(call: &Call) -> Result<OwnedMutexGuard<()>> {
 /// Starts the node on its thread. The task owns the guard from `lock_first_start`, so that the lock
 /// stays held even if the caller gives up.
 async fn start(call: &Call, start: Start, _guard: OwnedMutexGuard<()>) -> Result<()> {
-    call.on_thread(Task::Start { start, _guard })
-        .await
-        .map(drop)
+    let task = |reply| Task::Start {
+        start,
+        _guard,
+        reply,
+    };
+    call.on_thread(task).await
 }

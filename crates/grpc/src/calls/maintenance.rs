@@ -5,7 +5,6 @@
 //! - It knows no leader. The others may have moved, lack its address, or have removed it.
 //! - It is the only member. It warns of seeds that have another cluster, and so will never join it.
 //!   With the option `force_new_cluster`, it also refuses commands while such a cluster works.
-//! - Its thread hangs. It can then forward commands to a leader that was elected meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,8 +88,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 }
 
 /// Does one round of a member's work: publishes its address and metadata through the leader. Probes
-/// the other nodes if it has no leader, no working thread or no row in the table, or if it is the
-/// only member.
+/// the other nodes if it has no leader or no row in the table, or if it is the only member.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     if call.shared.options.survivor()?.is_some() {
         let rival = find_rival(&call.shared).await;
@@ -101,10 +99,7 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
     let has_leader = call.shared.leader.borrow().is_some();
 
     let own_row = table.members().find(|row| row.id == identity.contact.id);
-    if has_leader
-        && !call.shared.is_thread_hanging()
-        && let Some(row) = own_row
-    {
+    if has_leader && let Some(row) = own_row {
         // The next round retries a failed attempt.
         if let Err(error) = publish(call, identity, row).await {
             log::info!("cannot publish the node's address and metadata: {error}");
@@ -141,8 +136,7 @@ async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()
     call.on_leader(Action::Edit(edit)).await.map(drop)
 }
 
-/// Probes the seeds and the members, and exchanges addresses with them. While this node's thread
-/// hangs, it also adopts a newer leader from the responses.
+/// Probes the seeds and the members, and exchanges addresses with them.
 ///
 /// Fails if a leader reports this node's removal or replacement, or if a node has another cluster.
 async fn ask_others(shared: &Arc<Shared>, identity: &Identity) -> Result<()> {
@@ -202,13 +196,6 @@ fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()
         } else {
             address_book.learn(contact);
         }
-    }
-    drop(address_book);
-
-    if shared.is_thread_hanging()
-        && let Some(leader) = &response.leader
-    {
-        shared.learn_leader(leader.id, response.leading_term);
     }
     Ok(())
 }

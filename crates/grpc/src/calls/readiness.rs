@@ -13,7 +13,7 @@ use crate::generated::peer::DesiredRole;
 use crate::mailbox::{Consistency, QueryFunction};
 use crate::members::plan::is_joint;
 use crate::shared::{Shared, View};
-use crate::status::{Phase, Status};
+use crate::status::Phase;
 
 /// Fails with the reason if the node is not ready. Makes one attempt, which takes at most an
 /// election timeout, because a probe needs the reason soon.
@@ -52,18 +52,14 @@ fn check_state(shared: &Shared) -> Result<()> {
     }
 
     let own_id = shared.identity()?.contact.id;
-    let Status {
-        disk_wait,
-        certificate_expiry,
-        ..
-    } = shared.status();
+    let certificate_expiry = shared.status().certificate_expiry;
 
     let reason = if view.is_corrupt {
         "its store is corrupt; the log has the details".to_owned()
     } else if view.raft.as_ref().is_some_and(|raft| raft.is_disk_full) {
         "its disk is full; free space or enlarge the disk".to_owned()
-    } else if disk_wait > shared.options.election_timeout() {
-        format!("its disk or its state machine has not responded for {disk_wait:.1?}")
+    } else if let Some(reason) = shared.hang_reason() {
+        reason
     } else if certificate_expiry.is_some_and(|expiry| expiry < SystemTime::now()) {
         "its certificate has expired; renew it".to_owned()
     } else if let Some(reason) = unsettled_role(&view, own_id) {

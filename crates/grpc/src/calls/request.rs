@@ -20,11 +20,10 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::invite_response::Result as Invited;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, Edit, Empty, Invitation, MemberTable};
-use crate::mailbox::{BEST_SUCCESSOR, Consistency, QueryFunction, Task};
+use crate::mailbox::{AnyOutput, BEST_SUCCESSOR, Consistency, QueryFunction, Route, Task};
 use crate::members::plan::{contains, is_joint};
 use crate::members::table::ANY_NUMBER;
 use crate::net::connector::channel;
-use crate::output::Output;
 use crate::shared::View;
 
 /// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends it.
@@ -78,39 +77,28 @@ impl Call {
             .await
     }
 
-    pub(crate) async fn propose(&self, command: Bytes) -> Result<Vec<u8>> {
-        let action = self.proposal(command)?;
-
+    /// Replicates a command, and returns the output of this node's machine.
+    pub(crate) async fn propose(&self, command: Vec<u8>, route: Route) -> Result<AnyOutput> {
         #[cfg(feature = "metrics")]
         let started = Instant::now();
-        let result = self
-            .retry(Effect::AtMostOnce, || self.on_leader(action.clone()))
-            .await;
+        let result = self.replicate(command.into(), route).await;
 
         #[cfg(feature = "metrics")]
         crate::metrics::record_proposal(&self.shared, started.elapsed(), &result);
         result
     }
 
-    pub(crate) async fn propose_or_redirect(&self, command: Bytes) -> Result<Vec<u8>> {
-        let action = self.proposal(command)?;
-
-        #[cfg(feature = "metrics")]
-        let started = Instant::now();
-        let result = self
-            .retry(Effect::AtMostOnce, || self.if_leading(action.clone()))
-            .await;
-
-        #[cfg(feature = "metrics")]
-        crate::metrics::record_proposal(&self.shared, started.elapsed(), &result);
-        result
-    }
-
-    /// Wraps a command in an action, unless it is empty or too large. The size is checked here,
-    /// because gRPC would refuse a large command without a clear outcome.
-    fn proposal(&self, command: Bytes) -> Result<Action> {
+    async fn replicate(&self, command: Bytes, route: Route) -> Result<AnyOutput> {
+        // The node checks the size too, but an invalid command should not wait for a leader.
         check_command_len(command.len(), self.shared.options.node.command_bytes_max())?;
-        Ok(Action::Propose(command))
+
+        // The command would wait in the mailbox until its timeout, while another member can serve.
+        if let Some(reason) = self.shared.hang_reason() {
+            return Err(self.shared.takes_no_commands(&reason));
+        }
+
+        let attempt = || self.propose_once(command.clone(), route);
+        self.retry(Effect::AtMostOnce, attempt).await
     }
 
     /// Runs `function` on the node's thread, at most once.
@@ -126,10 +114,8 @@ impl Call {
 
     /// Waits for a snapshot of the current state, and returns its index.
     pub(crate) async fn snapshot(&self) -> Result<u64> {
-        decode(
-            self.retry(Effect::AtMostOnce, || self.on_thread(Task::Snapshot))
-                .await?,
-        )
+        let attempt = || self.on_thread(|reply| Task::Snapshot { reply });
+        self.retry(Effect::AtMostOnce, attempt).await
     }
 
     /// Transfers leadership to the best successor. Does nothing unless this node leads.
@@ -372,16 +358,7 @@ impl Call {
     }
 }
 
-/// Decodes the output of a request that has had its effect.
-pub(crate) fn decode<T: Output>(output: Vec<u8>) -> Result<T> {
-    T::from_bytes(output).map_err(|error| {
-        Error::unknown(format!(
-            "the command was applied, but its output cannot be decoded: {error}"
-        ))
-    })
-}
-
-pub(crate) fn check_command_len(len: usize, len_max: u64) -> Result<()> {
+fn check_command_len(len: usize, len_max: u64) -> Result<()> {
     if !(1..=len_max).contains(&(len as u64)) {
         return Err(Error::invalid(format!(
             "the command has {len} bytes; pass 1 to {len_max}"

@@ -87,7 +87,6 @@ struct Credentials {
     /// The time in which the certificate and its intermediates are all valid. rustls ignores the
     /// validity of the authority.
     validity: Range<SystemTime>,
-    renewals: u64,
 }
 
 impl Tls {
@@ -174,8 +173,7 @@ impl Tls {
             )));
         }
 
-        let renewals = credentials.renewals + 1;
-        *credentials = Credentials { renewals, ..new };
+        *credentials = new;
         Ok(true)
     }
 
@@ -246,11 +244,6 @@ impl Tls {
     /// Returns the configuration for a tonic client of such a server, on any node of the cluster.
     pub fn client_config(&self) -> ClientTlsConfig {
         self.client_config_for(None)
-    }
-
-    /// Returns how often the certificates have changed.
-    pub(crate) fn renewals(&self) -> u64 {
-        self.credentials.lock().renewals
     }
 
     /// Returns the acceptor of a server, which refuses clients without a certificate.
@@ -362,7 +355,6 @@ fn load_credentials(
         verifier,
         verified: verified.map(drop).map_err(|e| e.to_string()),
         validity,
-        renewals: 0,
     })
 }
 

@@ -124,9 +124,5 @@ pub(super) fn check_sender<'a>(
 /// does not wait, because a waiting call would keep its bytes in memory.
 pub(super) fn admit(shared: &Shared, len: usize) -> Result<Reservation> {
     let reservation = shared.budgets.remote_calls.try_reserve(len);
-    reservation.ok_or_else(overloaded)
-}
-
-pub(super) fn overloaded() -> Error {
-    Error::unavailable("the node has too many requests; try again later")
+    reservation.ok_or_else(|| Error::unavailable("the node has too many requests; try again later"))
 }

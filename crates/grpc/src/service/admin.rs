@@ -7,7 +7,7 @@ use raft_rocks::RaftMachineStorage;
 use tonic::{Request, Response, Status};
 
 use super::access::{admit, check_operator};
-use super::convert::{Chunks, chunks, status_response};
+use super::convert::status_response;
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
@@ -15,8 +15,8 @@ use crate::calls::request::NewMember;
 use crate::error::{Error, Result};
 use crate::generated::admin::admin_server::Admin;
 use crate::generated::admin::{
-    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, OutputChunk, ProposeRequest,
-    SnapshotResponse, StatusResponse,
+    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, SnapshotResponse,
+    StatusResponse,
 };
 use crate::shared::Shared;
 
@@ -34,8 +34,6 @@ pub(super) struct AdminService {
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    type ProposeStream = Chunks<OutputChunk>;
-
     async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         check_operator(&self.shared, &request)?;
         Ok(Response::new(status_response(self.shared.status())))
@@ -51,17 +49,6 @@ impl Admin for AdminService {
 
     async fn confirm_move(&self, request: Request<Empty>) -> RpcResult<Empty> {
         empty_response(confirm_move(&self.authorize(&request)?).await)
-    }
-
-    async fn propose(&self, request: Request<ProposeRequest>) -> RpcResult<Self::ProposeStream> {
-        let call = self.authorize(&request)?;
-        let command = request.into_inner().command;
-        let _reservation = admit(&self.shared, command.len())?;
-
-        let output = call.propose(command).await?;
-        Ok(Response::new(chunks(output, |output| OutputChunk {
-            output,
-        })))
     }
 
     async fn add(&self, request: Request<AddRequest>) -> RpcResult<MemberNumber> {

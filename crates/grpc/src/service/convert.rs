@@ -2,24 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use raft_rocks::node::{self, Role};
 
 use crate::generated::admin as proto;
 use crate::status::{Member, Phase, Status};
-
-const CHUNK_BYTES: usize = 1 << 20;
-
-pub(super) type Chunks<T> = tokio_stream::Iter<std::vec::IntoIter<Result<T, tonic::Status>>>;
-
-/// Splits an output of any size into messages, without copying it.
-pub(super) fn chunks<T>(output: Vec<u8>, message: impl Fn(Bytes) -> T) -> Chunks<T> {
-    let output = Bytes::from(output);
-    let messages = output
-        .chunks(CHUNK_BYTES)
-        .map(|chunk| Ok(message(output.slice_ref(chunk))));
-    tokio_stream::iter(Vec::from_iter(messages))
-}
 
 pub(super) fn status_response(status: Status) -> proto::StatusResponse {
     let phase = match status.phase {

@@ -6,12 +6,10 @@ use prost::Message as _;
 use raft_rocks::node::Envelope;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::{admit, certified_number, check_header, check_sender};
-use super::convert::{Chunks, chunks};
-use crate::calls::attempt::{Call, RIGHT_RECEIVER_KEY};
+use crate::calls::attempt::Call;
 use crate::calls::joining::accept_invitation;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
@@ -19,10 +17,10 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
-    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, InviteResponse,
-    ProbeRequest, ProbeResponse,
+    Contact, Edit, Empty, ForwardRequest, ForwardResponse, Frame, Header, Invitation,
+    InviteResponse, ProbeRequest, ProbeResponse,
 };
-use crate::mailbox::{Arrival, Task};
+use crate::mailbox::Arrival;
 use crate::net::connector::refuses_connections;
 use crate::net::frames::FrameReader;
 use crate::net::rate_limited_log::RateLimitedLog;
@@ -43,7 +41,6 @@ pub(super) struct PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type ForwardStream = Chunks<Chunk>;
     type SendStream = ReceiverStream<Result<Empty, Status>>;
 
     async fn send(
@@ -84,7 +81,11 @@ impl Peer for PeerService {
         }
 
         response.cluster = shared.identity()?.cluster.clone();
-        response.leader = shared.leader_contact();
+
+        // A hanging thread misses elections, and would send a joining node to a former leader.
+        if !shared.is_thread_hanging() {
+            response.leader = shared.leader_contact();
+        }
         if let Some(header) = request.header
             && header.cluster == response.cluster
         {
@@ -96,20 +97,21 @@ impl Peer for PeerService {
     async fn forward(
         &self,
         request: Request<ForwardRequest>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    ) -> Result<Response<ForwardResponse>, Status> {
         let certified = certified_number(&self.shared, &request)?;
-        let mut request = request.into_inner();
-        let sender = check_header(&self.shared, request.header.take(), certified)?;
+        let request = request.into_inner();
+        let _reservation = admit(&self.shared, request.encoded_len())?;
 
-        match self.run_for(sender, request).await {
-            Ok(output) => Ok(Response::new(chunks(output, |output| Chunk { output }))),
-            Err(error) => {
-                let mut status = Status::from(error);
-                let value = MetadataValue::from_static("true");
-                status.metadata_mut().insert(RIGHT_RECEIVER_KEY, value);
-                Err(status)
-            }
-        }
+        let sender = check_header(&self.shared, request.header, certified)?;
+        let action = request
+            .action
+            .ok_or_else(|| Error::invalid("the leader does not know this request; upgrade it"))?;
+        self.check_may_request(&sender, &action)?;
+
+        // The sender cancels the call at its own deadline.
+        let call = Call::new(&self.shared, TIMEOUT_MAX);
+        let table = call.lead(action, Arc::new(sender)).await?;
+        Ok(Response::new(ForwardResponse { table }))
     }
 
     async fn invite(
@@ -133,22 +135,6 @@ impl PeerService {
             shared: Arc::clone(shared),
             refusals: Arc::default(),
         }
-    }
-
-    /// Runs the action of a forwarded request, whose header is checked, and returns its output.
-    async fn run_for(&self, sender: Contact, request: ForwardRequest) -> Result<Vec<u8>> {
-        let _reservation = admit(&self.shared, request.encoded_len())?;
-        let action = request
-            .action
-            .ok_or_else(|| Error::invalid("the leader does not know this request; upgrade it"))?;
-        self.check_may_request(&sender, &action)?;
-
-        // The sender cancels the call at its own deadline.
-        let task = Task::Lead {
-            action,
-            sender: Arc::new(sender),
-        };
-        Call::new(&self.shared, TIMEOUT_MAX).on_thread(task).await
     }
 
     /// Receives a stream until either side ends it, and passes a refusal on to the sender.
@@ -293,8 +279,8 @@ impl PeerService {
     }
 
     /// Completes the response to a probe from a current or former member: adds whether the sender
-    /// was removed or replaced, the term in which this node leads, and the members' addresses. Also
-    /// records the sender's address, unless it has probed this node as a seed.
+    /// was removed or replaced, and the members' addresses. Also records the sender's address,
+    /// unless it has probed this node as a seed.
     fn answer_member(
         &self,
         header: Header,
@@ -308,7 +294,6 @@ impl PeerService {
         let is_number_in_use = view.table.member(sender.number).is_ok();
         response.is_removed = view.proves_removal(sender.id);
         response.is_replaced = response.is_removed && is_number_in_use;
-        response.leading_term = view.leading_term.unwrap_or(0);
 
         // A copied store may have its original's seeds, so a seed does not adopt the sender's
         // address. Only a current member learns the addresses of the others.

@@ -10,9 +10,9 @@ use super::membership::Reconciler;
 use super::peers::Peers;
 use super::requests::Requests;
 use crate::error::Result;
+use crate::machine::Machine;
 use crate::mailbox::{Arrival, Task};
 use crate::net::rate_limited_log::RateLimitedLog;
-use crate::output::Machine;
 use crate::shared::{Shared, View, already_in_cluster};
 use crate::status::Phase;
 
@@ -114,20 +114,28 @@ impl<M: Machine> EventLoop<M> {
     fn start_tasks(&mut self) -> Result<()> {
         let deadline = Instant::now() + TIME_SLICE;
 
-        while let Some((task, reply)) = self.shared.mailbox.pop_task() {
+        while let Some(task) = self.shared.mailbox.pop_task() {
             let node = &mut self.node;
             match task {
-                Task::Start { .. } => {
-                    reply.send(Err(already_in_cluster(&self.shared.options.address)))
-                }
-                Task::Lead { action, sender } => {
-                    self.requests
-                        .start_action(node, &self.reconciler, action, &sender, reply)?
-                }
-                Task::Query(consistency, query) => {
-                    self.requests.start_query(node, consistency, query, reply)
-                }
-                Task::Snapshot => self.requests.start_snapshot(node, reply),
+                Task::Start { .. } => task.fail(already_in_cluster(&self.shared.options.address)),
+                Task::Propose {
+                    command,
+                    route,
+                    reply,
+                } => self.requests.start_command(node, command, route, reply)?,
+                Task::Lead {
+                    action,
+                    sender,
+                    reply,
+                } => self
+                    .requests
+                    .start_action(node, &self.reconciler, action, &sender, reply)?,
+                Task::Query {
+                    consistency,
+                    query,
+                    reply,
+                } => self.requests.start_query(node, consistency, query, reply),
+                Task::Snapshot { reply } => self.requests.start_snapshot(node, reply),
             }
 
             if Instant::now() >= deadline {

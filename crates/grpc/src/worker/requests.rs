@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use prost::Message as _;
 use raft_rocks::node::{DurableNode, Outcome, RequestId, Role};
 
@@ -13,9 +14,9 @@ use super::membership::{self, Reconciler};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::Contact;
 use crate::generated::peer::forward_request::Action;
-use crate::mailbox::{BEST_SUCCESSOR, Consistency, Query, Reply};
+use crate::machine::Machine;
+use crate::mailbox::{AnyOutput, BEST_SUCCESSOR, Consistency, Query, Reply, Route};
 use crate::members::plan::Change;
-use crate::output::{Machine, Output};
 use crate::shared::{Shared, no_leader};
 use crate::status::Phase;
 
@@ -24,25 +25,41 @@ use crate::status::Phase;
 struct Accepted {
     /// The request to wait for, or `None` if there was nothing to do.
     request: Option<RequestId>,
-    /// The output after a success, unless the machine returns one.
-    output: Vec<u8>,
+    /// The encoded table after an edit.
+    table: Vec<u8>,
 }
 
-/// The work that remains once the node reports a request's success: an output to send, or a query
-/// to run.
+/// The caller of a request that the node has accepted.
 enum Pending {
-    Action { output: Vec<u8> },
-    Read(Query),
+    Command(Reply<AnyOutput>),
+    Action {
+        table: Vec<u8>,
+        reply: Reply<Vec<u8>>,
+    },
+    Read(Query, Reply<()>),
+}
+
+impl Pending {
+    fn fail(self, error: Error) {
+        match self {
+            Pending::Command(reply) => reply.send(Err(error)),
+            Pending::Action { reply, .. } => reply.send(Err(error)),
+            Pending::Read(_, reply) => reply.send(Err(error)),
+        }
+    }
 }
 
 /// Invariant: a caller is told of no effect only if the node has refused or dropped its request.
 pub(super) struct Requests {
     shared: Arc<Shared>,
-    pending: HashMap<RequestId, (Pending, Reply)>,
+    pending: HashMap<RequestId, Pending>,
     /// The queries that may run now.
-    queries: VecDeque<(Query, Reply)>,
+    queries: VecDeque<(Query, Reply<()>)>,
+    /// The queries with [`Consistency::Leader`], each with the commit index at its start. A
+    /// follower can apply and acknowledge a command before the leader, which waits for its disk.
+    leader_queries: VecDeque<(u64, Query, Reply<()>)>,
     /// The callers that wait for a snapshot, each with the least index that serves it.
-    snapshot_waiters: Vec<(u64, Reply)>,
+    snapshot_waiters: Vec<(u64, Reply<u64>)>,
 }
 
 impl Requests {
@@ -51,42 +68,78 @@ impl Requests {
             shared: Arc::clone(shared),
             pending: HashMap::new(),
             queries: VecDeque::new(),
+            leader_queries: VecDeque::new(),
             snapshot_waiters: Vec::new(),
         }
     }
 
-    /// Starts an action on the leader. `reply` receives its result, now or when the request ends.
-    /// An error is also returned only if it has stopped the node.
+    /// Proposes a command. `reply` receives a refusal now, or the result when the request ends. An
+    /// error is also returned only if it has stopped the node.
+    pub(super) fn start_command(
+        &mut self,
+        node: &mut DurableNode<impl Machine>,
+        command: Bytes,
+        route: Route,
+        reply: Reply<AnyOutput>,
+    ) -> Result<()> {
+        match self.propose(node, command, route) {
+            Ok(request) => {
+                self.pending.insert(request, Pending::Command(reply));
+                Ok(())
+            }
+            Err(error) => refuse(reply, error),
+        }
+    }
+
+    fn propose(
+        &self,
+        node: &mut DurableNode<impl Machine>,
+        command: Bytes,
+        route: Route,
+    ) -> Result<RequestId> {
+        if route == Route::Redirect {
+            self.check_leads(node)?;
+        }
+        if let Some(reason) = &*self.shared.rival.lock() {
+            return Err(self.shared.takes_no_commands(reason));
+        }
+        Ok(node.propose(command)?)
+    }
+
+    fn check_leads(&self, node: &DurableNode<impl Machine>) -> Result<()> {
+        let own_id = self.shared.identity()?.contact.id;
+        if node.leader() != Some(own_id) {
+            return Err(Error::unavailable("the leader has changed"));
+        }
+        Ok(())
+    }
+
+    /// Starts an action on the leader, as `start_command` starts a command.
     pub(super) fn start_action(
         &mut self,
         node: &mut DurableNode<impl Machine>,
         reconciler: &Reconciler,
         action: Action,
         sender: &Contact,
-        reply: Reply,
+        reply: Reply<Vec<u8>>,
     ) -> Result<()> {
-        let is_command = matches!(action, Action::Propose(_));
+        let accepted = self
+            .check_leads(node)
+            .and_then(|()| accept(node, reconciler, action, sender));
+        let Accepted { request, table } = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) if error.is_retryable() => {
+                return refuse(reply, self.with_silent_members(error));
+            }
+            Err(error) => return refuse(reply, error),
+        };
 
-        match self.accept(node, reconciler, action, sender) {
-            Ok(Accepted {
-                request: None,
-                output,
-            }) => reply.send(Ok(output)),
-            Ok(Accepted {
-                request: Some(request),
-                output,
-            }) => {
+        match request {
+            Some(request) => {
                 self.pending
-                    .insert(request, (Pending::Action { output }, reply));
+                    .insert(request, Pending::Action { table, reply });
             }
-            Err(error) if error.store_error().is_some_and(raft_rocks::Error::is_fatal) => {
-                reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
-                return Err(error);
-            }
-            Err(error) if error.is_retryable() && !is_command => {
-                reply.send(Err(self.with_silent_members(error)))
-            }
-            Err(error) => reply.send(Err(error)),
+            None => reply.send(Ok(table)),
         }
         Ok(())
     }
@@ -101,67 +154,6 @@ impl Requests {
         error
     }
 
-    /// Passes an action to the node, or fails if the node does not lead. Starts no request for a
-    /// handover to this node itself, or for an edit that leaves the table unchanged.
-    fn accept(
-        &self,
-        node: &mut DurableNode<impl Machine>,
-        reconciler: &Reconciler,
-        action: Action,
-        sender: &Contact,
-    ) -> Result<Accepted> {
-        let own_id = self.shared.identity()?.contact.id;
-        if node.leader() != Some(own_id) {
-            return Err(Error::unavailable("the leader has changed"));
-        }
-
-        let mut accepted = Accepted::default();
-        match action {
-            Action::Propose(command) => {
-                if let Some(reason) = &*self.shared.rival.lock() {
-                    let address = &self.shared.options.address;
-                    return Err(Error::unavailable(format!(
-                        "the node at {address} takes no commands: {reason}"
-                    )));
-                }
-
-                let command = self.preprocess(command.into())?;
-                accepted.request = Some(node.propose(command)?);
-            }
-            Action::HandOver(BEST_SUCCESSOR) => accepted.request = Some(node.hand_over()?),
-            Action::HandOver(number) => {
-                let successor = reconciler.table.member(number)?.id;
-                if successor != own_id {
-                    accepted.request = Some(node.hand_over_to(successor)?);
-                }
-            }
-            Action::Edit(edit) => {
-                let table = reconciler.edited(node, edit, sender)?;
-                accepted.output = table.encode_to_vec();
-                if table != *reconciler.table {
-                    let change = Change::to(table, &reconciler.configuration);
-                    accepted.request = Some(membership::propose(node, change)?);
-                }
-            }
-        }
-        Ok(accepted)
-    }
-
-    /// Lets the application's preprocessor change a command. Its error or panic rejects the
-    /// command.
-    fn preprocess(&self, command: Vec<u8>) -> Result<Vec<u8>> {
-        let Some(preprocessor) = &self.shared.options.preprocessor else {
-            return Ok(command);
-        };
-
-        let reason = match catch_unwind(AssertUnwindSafe(|| preprocessor(command))) {
-            Ok(Ok(command)) => return Ok(command),
-            Ok(Err(reason)) => reason,
-            Err(panic) => format!("the preprocessor has panicked: {}", panic_text(&*panic)),
-        };
-        Err(Error::new(ErrorKind::Rejected, reason))
-    }
-
     /// Queues a query, or refuses it. A linearizable query is queued only after its `ReadIndex`
     /// request has succeeded.
     pub(super) fn start_query(
@@ -169,7 +161,7 @@ impl Requests {
         node: &mut DurableNode<impl Machine>,
         consistency: Consistency,
         query: Query,
-        reply: Reply,
+        reply: Reply<()>,
     ) {
         if self.shared.phase() != Phase::Running {
             return reply.send(Err(self.shared.not_running()));
@@ -179,17 +171,25 @@ impl Requests {
             Consistency::Linearizable if node.leader().is_none() => reply.send(Err(no_leader())),
             Consistency::Linearizable => {
                 self.pending
-                    .insert(node.read(), (Pending::Read(query), reply));
+                    .insert(node.read(), Pending::Read(query, reply));
             }
             Consistency::Leader if node.leading_term().is_none() => {
                 reply.send(Err(self.shared.not_leading()))
             }
-            Consistency::Leader | Consistency::Local => self.queries.push_back((query, reply)),
+            Consistency::Leader => {
+                let commit_index = node.status().commit_index;
+                self.leader_queries.push_back((commit_index, query, reply));
+            }
+            Consistency::Local => self.queries.push_back((query, reply)),
         }
     }
 
     /// Requests a snapshot. `reply` waits until a stored snapshot covers the current applied index.
-    pub(super) fn start_snapshot(&mut self, node: &mut DurableNode<impl Machine>, reply: Reply) {
+    pub(super) fn start_snapshot(
+        &mut self,
+        node: &mut DurableNode<impl Machine>,
+        reply: Reply<u64>,
+    ) {
         let status = node.status();
         if status.role == Role::NonMember {
             return reply.send(Err(self.shared.not_running()));
@@ -200,7 +200,7 @@ impl Requests {
     }
 
     /// Responds to the requests that have ended and to the callers whose snapshot is stored. Queues
-    /// the query of each confirmed read.
+    /// the queries whose commands are applied.
     pub(super) fn end<M: Machine>(
         &mut self,
         outcomes: Vec<(RequestId, Outcome<M::Output>)>,
@@ -208,25 +208,46 @@ impl Requests {
     ) {
         for (request, outcome) in outcomes {
             // No caller waits for the leader's own changes of the members.
-            let Some((pending, reply)) = self.pending.remove(&request) else {
+            let Some(pending) = self.pending.remove(&request) else {
                 continue;
             };
 
             match (outcome, pending) {
-                (Outcome::Applied(output), _) => reply.send(Ok(output.into_bytes())),
-                (Outcome::Readable, Pending::Read(query)) => self.queries.push_back((query, reply)),
-                (Outcome::MembersChanged | Outcome::HandedOver, Pending::Action { output }) => {
-                    reply.send(Ok(output))
+                (Outcome::Applied(output), Pending::Command(reply)) => {
+                    reply.send(Ok(Box::new(output)))
                 }
-                (Outcome::Dropped, _) => reply.send(Err(Error::unavailable(
-                    "the request has reached no majority",
-                ))),
-                _ => reply.send(Err(Error::unknown("no majority has confirmed the request"))),
+                (Outcome::Readable, Pending::Read(query, reply)) => {
+                    self.queries.push_back((query, reply))
+                }
+                (
+                    Outcome::MembersChanged | Outcome::HandedOver,
+                    Pending::Action { table, reply },
+                ) => reply.send(Ok(table)),
+                (Outcome::Refused(refusal), pending) => {
+                    pending.fail(Error::new(refusal.kind().into(), refusal.to_string()))
+                }
+                (Outcome::Dropped, pending) => {
+                    pending.fail(Error::unavailable("the request has reached no majority"))
+                }
+                (_, pending) => {
+                    pending.fail(Error::unknown("this node has not seen the request succeed"))
+                }
             }
         }
 
+        if !self.leader_queries.is_empty() {
+            self.queue_leader_queries(node.status().applied_index);
+        }
         if !self.snapshot_waiters.is_empty() {
             self.end_snapshots(node.status().snapshot_index);
+        }
+    }
+
+    fn queue_leader_queries(&mut self, applied_index: u64) {
+        let waiting = &mut self.leader_queries;
+        let due_count = waiting.partition_point(|(index, ..)| *index <= applied_index);
+        for (_, query, reply) in waiting.drain(..due_count) {
+            self.queries.push_back((query, reply));
         }
     }
 
@@ -234,12 +255,12 @@ impl Requests {
     /// that have given up.
     fn end_snapshots(&mut self, stored_index: u64) {
         self.snapshot_waiters
-            .retain(|(_, reply)| !reply.sender.is_closed());
+            .retain(|(_, reply)| !reply.is_abandoned());
         for (_, reply) in self
             .snapshot_waiters
             .extract_if(.., |(min_index, _)| *min_index <= stored_index)
         {
-            reply.send(Ok(stored_index.into_bytes()));
+            reply.send(Ok(stored_index));
         }
     }
 
@@ -254,13 +275,13 @@ impl Requests {
             // The function is gone if its caller has given up, or an earlier attempt has run it.
             let function = query.upgrade().and_then(|query| query.lock().take());
             if let Some(function) = function
-                && !reply.sender.is_closed()
+                && !reply.is_abandoned()
             {
                 let result = catch_unwind(AssertUnwindSafe(|| {
                     function(node.machine(), node.storage().store())
                 }));
                 reply.send(match result {
-                    Ok(()) => Ok(Vec::new()),
+                    Ok(()) => Ok(()),
                     Err(panic) => Err(Error::failed(format!(
                         "the query has panicked: {}",
                         panic_text(&*panic)
@@ -273,6 +294,46 @@ impl Requests {
             }
         }
     }
+}
+
+/// Passes an action to a node that leads. Starts no request for a handover to this node itself, or
+/// for an edit that leaves the table unchanged.
+fn accept(
+    node: &mut DurableNode<impl Machine>,
+    reconciler: &Reconciler,
+    action: Action,
+    sender: &Contact,
+) -> Result<Accepted> {
+    let mut accepted = Accepted::default();
+    match action {
+        Action::HandOver(BEST_SUCCESSOR) => accepted.request = Some(node.hand_over()?),
+        Action::HandOver(number) => {
+            let successor = reconciler.table.member(number)?.id;
+            if node.leader() != Some(successor) {
+                accepted.request = Some(node.hand_over_to(successor)?);
+            }
+        }
+        Action::Edit(edit) => {
+            let table = reconciler.edited(node, edit, sender)?;
+            accepted.table = table.encode_to_vec();
+            if table != *reconciler.table {
+                let change = Change::to(table, &reconciler.configuration);
+                accepted.request = Some(membership::propose(node, change)?);
+            }
+        }
+    }
+    Ok(accepted)
+}
+
+/// Tells a caller that its request has had no effect. Returns the error if it has stopped the node.
+fn refuse<T>(reply: Reply<T>, error: Error) -> Result<()> {
+    if error.store_error().is_some_and(raft_rocks::Error::is_fatal) {
+        reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
+        return Err(error);
+    }
+
+    reply.send(Err(error));
+    Ok(())
 }
 
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {

@@ -20,9 +20,9 @@ use super::event_loop::EventLoop;
 use crate::calls::vacancy::check_none_runs;
 use crate::error::{Error, Result};
 use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
+use crate::machine::Machine;
 use crate::mailbox::Start;
 use crate::members::survivor::Survivor;
-use crate::output::Machine;
 use crate::shared::{Identity, Shared, View, random_id};
 use crate::status::Phase;
 

@@ -64,12 +64,6 @@ async fn client_forms_changes_and_shrinks_a_cluster() {
     second.promote(3).await.unwrap();
     assert_eq!(cluster.node(2).status().voters(), [1, 2, 3]);
 
-    assert_eq!(second.propose("x").await.unwrap(), 1_u64.to_be_bytes());
-    assert_fails(
-        second.propose(vec![0; 5 << 20]).await,
-        ErrorKind::InvalidInput,
-        "pass 1 to",
-    );
     second.hand_over_to(2).await.unwrap();
     assert_eq!(second.status().await.unwrap().leader, Some(2));
 
@@ -122,7 +116,7 @@ async fn client_confirms_a_move() {
     let client = connect(&cluster, 2).await;
     assert_eq!(client.status().await.unwrap().phase(), Phase::Moved);
     client.confirm_move().await.unwrap();
-    client.propose("x").await.unwrap();
+    cluster.node(2).propose("x").await.unwrap();
     assert_fails(
         client.confirm_move().await,
         ErrorKind::InvalidInput,
@@ -139,7 +133,7 @@ async fn node_reports_its_reason_at_the_timeout_of_the_client() {
     // After a stall, the client gives up first.
     let attempt = async || {
         client
-            .propose("x")
+            .promote(1)
             .await
             .err()
             .filter(|error| !error.is_outcome_unknown())

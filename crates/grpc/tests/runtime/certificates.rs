@@ -111,7 +111,7 @@ async fn certificate_of_another_authority_or_cluster_is_refused() {
             .contains("cluster red")
     );
 
-    connect(&cluster, 1).await.propose("x").await.unwrap();
+    connect(&cluster, 1).await.snapshot().await.unwrap();
 }
 
 #[tokio::test]
@@ -229,7 +229,7 @@ async fn follower_forwards_with_its_renewed_certificate() {
         .renew(&issue(&new, Party::Node(2), &[&old, &new]))
         .unwrap();
     first.renew(&issue(&new, Party::Node(1), &[&new])).unwrap();
-    cluster.node(2).propose("x").await.unwrap();
+    cluster.node(2).hand_over_to(1).await.unwrap();
 }
 
 /// Regression: only the server read its files again, so a restart was needed after each renewal.

@@ -1,46 +1,20 @@
-//! Proposals: forwarding, repetitions, the preprocessor, sizes and outputs.
+//! Proposals: forwarding, repetitions, the machine's check, sizes and outputs.
 
-use std::fmt::Debug;
-use std::time::Duration;
+use std::io::{Read, Write};
+use std::sync::Arc;
 
-use raft_rocks::node::{Context, MachineResult, RowMachine};
-use raft_rocks_grpc::{ErrorKind, Output};
+use raft_rocks::node::{Context, MachineResult, StateMachine};
+use raft_rocks_grpc::{Consistency, ErrorKind};
 use raft_rocks_testkit::until;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, new_address, wait_for};
+use crate::cluster::{Cluster, wait_for};
 use crate::echo::{Echo, patterned};
-use crate::machine::count;
+use crate::machine::{COUNTS, count};
 use crate::steady::{
-    COMMAND_BYTES_MAX, Gate, SHORT, assert_fails, begin, form, hang, in_time, single, steady,
-    steady_of, without_elections,
+    COMMAND_BYTES_MAX, SHORT, assert_fails, begin, hang, single, steady, steady_of,
+    without_elections,
 };
-
-/// Relays connections, so that a test can break them without stopping a node.
-struct Relay(JoinHandle<()>);
-
-impl Relay {
-    async fn open(address: &str, target: &str) -> Relay {
-        let listener = TcpListener::bind(address).await.unwrap();
-        let target = target.to_owned();
-
-        Relay(tokio::spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((mut caller, _)) = listener.accept().await {
-                let connecting = TcpStream::connect(target.clone());
-                connections.spawn(async move {
-                    tokio::io::copy_bidirectional(&mut caller, &mut connecting.await?).await
-                });
-            }
-        }))
-    }
-
-    async fn close(self) {
-        self.0.abort();
-        let _ = self.0.await;
-    }
-}
 
 #[tokio::test]
 async fn voters_and_learners_forward_commands() {
@@ -48,7 +22,14 @@ async fn voters_and_learners_forward_commands() {
     cluster.start_with(3, cluster.options(3).learner()).await;
 
     for number in 1..=3 {
-        assert_eq!(cluster.node(number).propose("x").await.unwrap(), number);
+        let node = cluster.node(number);
+        assert_eq!(node.propose("x").await.unwrap(), number);
+
+        let rows = node.rows(Consistency::Local).await.unwrap();
+        assert_eq!(
+            rows.get(COUNTS, "x").unwrap().unwrap(),
+            number.to_be_bytes()
+        );
     }
 }
 
@@ -82,77 +63,19 @@ async fn command_without_effect_is_repeated_until_its_deadline() {
 }
 
 #[tokio::test]
-async fn forwarded_command_is_not_repeated_after_its_connection_breaks() {
-    let mut cluster = steady(2);
-    let hidden = new_address();
-    let relay = Relay::open(&cluster.addresses[&1], &hidden).await;
-    let (mut gate, pass) = Gate::new();
-    let options = cluster.options(1).preprocessor(move |command| {
-        pass();
-        Ok(command)
-    });
-    cluster.start_with(1, options.listen_on(&hidden)).await;
-    let follower = cluster.start(2).await;
-    form(&cluster).await;
-
-    let broken = begin(follower.propose("x"));
-    gate.reached().await;
-    relay.close().await;
-    let _relay = Relay::open(&cluster.addresses[&1], &hidden).await;
-    tokio::task::yield_now().await;
-    drop(gate);
-
-    let error = assert_fails(broken.await, ErrorKind::OutcomeUnknown, "has failed");
-    assert!(!error.is_retryable());
-    follower.propose("later").await.unwrap();
-    assert_eq!(count(&follower, "x").await, 1);
-}
-
-#[tokio::test]
-async fn command_has_no_effect_if_the_leader_refuses_the_connection() {
+async fn command_has_no_effect_once_the_only_leader_refuses_connections() {
     let mut cluster = steady(2).formed().await;
     cluster.stop(1).await;
     let follower = cluster.node(2).with_timeout(SHORT);
+    wait_for(&follower, |status| status.leader.is_none()).await;
 
-    // The first command can still meet the old connection.
-    until("an error without an effect", async || {
+    // A stall of the machine can hide the reason.
+    until("the reason", async || {
         let error = follower.propose("x").await.unwrap_err();
-        (error.is_retryable() && error.to_string().contains("cannot connect")).then_some(())
+        assert!(error.is_retryable(), "{error}");
+        error.to_string().contains("knows no leader").then_some(())
     })
     .await;
-}
-
-#[tokio::test]
-async fn forwarded_command_ends_without_a_deadline_if_the_leader_hangs() {
-    let cluster: Cluster = Cluster::new(3).formed().await;
-    let leader = cluster.leader().await;
-    let follower = cluster.node(leader % 3 + 1).with_timeout(Duration::MAX);
-
-    let _gate = hang(cluster.node(leader)).await;
-    match in_time(follower.propose("x")).await {
-        Err(error) => assert!(error.is_outcome_unknown(), "{error}"),
-        // On a busy machine, the election can precede the proposal.
-        Ok(count) => assert_eq!(count, 1),
-    }
-}
-
-/// Regression: the node kept naming itself as the leader, and each command through it timed out.
-#[tokio::test]
-async fn hanging_leader_forwards_commands_to_its_successor() {
-    let cluster: Cluster = Cluster::new(3).formed().await;
-    let number = cluster.leader().await;
-    let node = cluster.node(number);
-
-    let _gate = hang(node).await;
-
-    wait_for(node, |status| {
-        let leader = status.leader.as_ref();
-        leader.is_some_and(|leader| leader.number != number)
-    })
-    .await;
-
-    // On a busy machine, a further election can interrupt a command.
-    until("an applied command", async || node.propose("x").await.ok()).await;
 }
 
 #[tokio::test]
@@ -223,34 +146,23 @@ fn forwarding_does_not_depend_on_the_runtime_of_an_earlier_caller() {
 }
 
 #[tokio::test]
-async fn preprocessor_of_the_leader_changes_or_rejects_commands() {
-    let mut cluster = steady_of::<Echo>(2);
-    for number in [1, 2] {
-        let options = cluster
-            .options(number)
-            .preprocessor(move |command| match &command[..] {
-                b"reject" => Err("not today".into()),
-                b"reject at length" => Err("🦀\n".repeat(50_000)),
-                b"panic" => panic!("as commanded"),
-                b"empty" => Ok(Vec::new()),
-                b"inflate" => Ok(vec![0; COMMAND_BYTES_MAX + 1]),
-                _ => Ok([command, number.to_string().into()].concat()),
-            });
-        cluster.start_with(number, options).await;
-    }
-    form(&cluster).await;
+async fn check_of_the_leader_changes_or_rejects_commands() {
+    let cluster = steady_of::<Echo>(2).formed().await;
 
     for node in cluster.nodes.values() {
         for (command, kind, reason) in [
             ("reject", ErrorKind::Rejected, "not today"),
             ("reject at length", ErrorKind::Rejected, "🦀\n"),
-            ("panic", ErrorKind::Rejected, "as commanded"),
+            ("panic in the check", ErrorKind::Rejected, "as commanded"),
             ("empty", ErrorKind::InvalidInput, "empty"),
             ("inflate", ErrorKind::InvalidInput, "bytes"),
         ] {
             assert_fails(node.propose(command).await, kind, reason);
         }
-        assert_eq!(node.propose("x").await.unwrap(), b"x1x1");
+        assert_eq!(
+            node.propose("stamp").await.unwrap(),
+            b"stamp 12:00;stamp 12:00;"
+        );
     }
 }
 
@@ -272,67 +184,50 @@ async fn follower_forwards_the_largest_command_and_outputs_of_any_size() {
     }
 }
 
-/// Nodes of different versions exchange these bytes.
-#[test]
-fn outputs_have_their_documented_encodings() {
-    fn check<T: Output + Clone + PartialEq + Debug>(output: T, bytes: &[u8]) {
-        assert_eq!(output.clone().into_bytes(), bytes);
-        assert_eq!(T::from_bytes(bytes.into()).unwrap(), output);
-    }
-
-    check((), b"");
-    check(vec![0, 255], &[0, 255]);
-    check("é".to_owned(), &[0xc3, 0xa9]);
-    check(false, &[0]);
-    check(true, &[1]);
-    check(258_u64, &[0, 0, 0, 0, 0, 0, 1, 2]);
-    check(None::<String>, &[0]);
-    check(Some(String::new()), &[1]);
-    check(Some(None::<bool>), &[0, 1]);
-    check(Ok::<bool, String>(false), &[0, 1]);
-    check(Err::<bool, String>("no".into()), b"no\0");
+/// Returns outputs that have no encoding, and counts those that exist.
+#[derive(Default)]
+struct Tokens {
+    original: Arc<()>,
+    peak_count: usize,
 }
 
-#[test]
-fn malformed_outputs_are_refused() {
-    assert!(String::from_bytes(vec![255]).is_err());
-    assert!(bool::from_bytes(vec![2]).is_err());
-    assert!(u64::from_bytes(vec![0; 7]).is_err());
-    assert!(Option::<()>::from_bytes(vec![]).is_err());
-    assert!(Option::<()>::from_bytes(vec![2]).is_err());
-}
+impl StateMachine for Tokens {
+    type Output = Arc<()>;
 
-/// A machine that is also its own output.
-#[derive(Debug, Default)]
-struct Undecodable;
-
-impl Output for Undecodable {
-    fn into_bytes(self) -> Vec<u8> {
-        Vec::new()
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<Arc<()>> {
+        self.peak_count = self.peak_count.max(Arc::strong_count(&self.original));
+        Ok(Arc::clone(&self.original))
     }
 
-    fn from_bytes(_: Vec<u8>) -> MachineResult<Self> {
-        Err("unknown version".into())
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        Ok(())
     }
 }
 
-impl RowMachine for Undecodable {
-    type Output = Self;
-
-    fn families(&self) -> Vec<&str> {
-        vec!["unused"]
-    }
-
-    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<Self> {
-        Ok(Undecodable)
-    }
-}
-
+/// Regression: the leader kept each output until it was sent, and ran out of memory with large ones.
 #[tokio::test]
-async fn undecodable_output_does_not_deny_the_effect() {
-    let cluster = steady_of::<Undecodable>(1).formed().await;
-    let result = cluster.node(1).propose("x").await;
-    assert_fails(result, ErrorKind::OutcomeUnknown, "unknown version");
+async fn leader_keeps_no_output_for_the_callers_of_other_nodes() {
+    let cluster = steady_of::<Tokens>(3).formed().await;
+
+    let mut proposals = JoinSet::new();
+    for number in [2, 3].repeat(800) {
+        let node = cluster.node(number).clone();
+        proposals.spawn(async move { node.propose("x").await.unwrap() });
+    }
+    let _outputs = proposals.join_all().await;
+
+    for (number, expected) in [(1, 1), (2, 800), (3, 800)] {
+        let node = cluster.node(number);
+        let peak = node.query(Consistency::Linearizable, |machine, _| machine.peak_count);
+        assert!(
+            (expected..=expected + 1).contains(&peak.await.unwrap()),
+            "node {number}"
+        );
+    }
 }
 
 #[tokio::test]

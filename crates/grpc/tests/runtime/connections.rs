@@ -7,7 +7,7 @@ use raft_rocks_testkit::until;
 
 use crate::cluster::{Cluster, TICK, new_address, wait_for};
 use crate::machine::count;
-use crate::operator::{SHORT_TIMEOUT, quick_elections, write};
+use crate::operator::{SHORT_TIMEOUT, assert_never, quick_elections, write};
 use crate::proxy::{Proxy, Relay};
 use crate::steady::{COMMAND_BYTES_MAX, assert_fails, form, steady};
 
@@ -51,7 +51,7 @@ async fn cluster_replaces_connections_that_swallow_data() {
     }
 }
 
-/// Repeats each command, because one that a dead connection has swallowed waits for its timeout.
+/// Repeats each command, because the elections that dead connections cause can outlast its timeout.
 async fn write_on_each_node(cluster: &Cluster) {
     for node in cluster.nodes.values() {
         let node = node.with_timeout(100 * TICK);
@@ -59,21 +59,38 @@ async fn write_on_each_node(cluster: &Cluster) {
     }
 }
 
-/// The connection for forwarded commands is the only one that opens while the proxy is faulty.
+/// The first attempt is lost with its connection. A fence on the next connection settles it.
 #[tokio::test]
-async fn follower_replaces_a_silent_connection_to_its_leader() {
-    let mut cluster: Cluster = Cluster::new(2);
+async fn forwarded_command_is_applied_once_although_its_connection_breaks() {
+    let mut cluster = steady(2);
     let fronts = form_behind_proxies(&mut cluster).await;
-    cluster.node(1).hand_over_to(2).await.unwrap();
-    let follower = cluster.node(1).with_timeout(SHORT_TIMEOUT);
-    wait_for(&follower, |status| status.leading_term.is_none()).await;
+    let follower = cluster.node(2);
+    assert_eq!(follower.propose("x").await.unwrap(), 1);
 
-    let proxy = &fronts[&2].proxy;
-    proxy.set_new_connections(Relay::Nothing);
-    follower.propose("x").await.unwrap_err();
-    proxy.set_new_connections(Relay::Everything);
+    fronts[&1].proxy.set_open_connections(Relay::Close);
 
-    until("a command", async || follower.propose("x").await.ok()).await;
+    assert_eq!(follower.propose("x").await.unwrap(), 2);
+    assert_eq!(count(cluster.node(1), "x").await, 2);
+}
+
+/// The leader's streams end, but its port accepts connections.
+#[tokio::test]
+async fn broken_connections_of_a_running_leader_cause_no_election() {
+    let mut cluster = steady(3);
+    let fronts = form_behind_proxies(&mut cluster).await;
+    let term = cluster.node(1).status().leading_term;
+
+    for front in fronts.values() {
+        front.proxy.set_open_connections(Relay::Close);
+    }
+    for node in cluster.nodes.values() {
+        node.propose("x").await.unwrap();
+    }
+
+    assert_never(cluster.node(1), SHORT_TIMEOUT, |status| {
+        status.leading_term != term
+    })
+    .await;
 }
 
 /// For a while, the leader's address leads to node 3, as after an exchange of IP addresses.
@@ -90,7 +107,7 @@ async fn follower_replaces_a_connection_to_another_node_than_its_leader() {
     proxy.set_target(&fronts[&3].listen);
     proxy.set_open_connections(Relay::Close);
     until("a refusal by node 3", async || {
-        let result = follower.with_timeout(SHORT_TIMEOUT).propose("x").await;
+        let result = follower.with_timeout(SHORT_TIMEOUT).promote(2).await;
         result
             .err()
             .filter(|error| error.to_string().contains("has the Raft id"))

@@ -11,6 +11,19 @@ pub struct Echo;
 impl StateMachine for Echo {
     type Output = Vec<u8>;
 
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        match command.as_slice() {
+            b"reject" => return Err("not today".into()),
+            b"reject at length" => return Err("🦀\n".repeat(50_000).into()),
+            b"panic in the check" => panic!("as commanded"),
+            b"empty" => command.clear(),
+            b"inflate" => command.resize(4 << 20, 0),
+            b"stamp" => command.extend(b" 12:00;"),
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         match command {
             b"fail" => Err("as commanded".into()),

@@ -14,6 +14,7 @@ mod connections;
 mod corruption;
 mod echo;
 mod failed_commands;
+mod failovers;
 mod forced_clusters;
 #[cfg(target_os = "linux")]
 mod full_disks;

@@ -125,7 +125,7 @@ async fn timeouts_can_be_zero_or_endless() {
     }
 
     let client = connect(&cluster, 2).await.with_timeout(Duration::MAX);
-    client.propose("x").await.unwrap();
-    assert_eq!(count(cluster.node(2), "x").await, 3);
+    client.promote(2).await.unwrap();
+    assert_eq!(count(cluster.node(2), "x").await, 2);
     cluster.node(1).shutdown().await.unwrap();
 }

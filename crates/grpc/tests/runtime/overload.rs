@@ -3,19 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_grpc::proto::ProposeRequest;
-use raft_rocks_grpc::{Consistency, ErrorKind};
-use raft_rocks_testkit::until;
-use tokio::task::JoinSet;
-use tokio_stream::StreamExt;
-use tonic::client::Grpc;
-use tonic::transport::Endpoint;
-use tonic_prost::ProstCodec;
+use raft_rocks_grpc::{Consistency, ErrorKind, NewMember};
 
 use crate::admin::connect;
 use crate::cluster::{Cluster, wait_for};
 use crate::echo::Echo;
-use crate::machine::count;
 use crate::steady::{SHORT, assert_fails, begin, hang, in_time, single, steady, steady_of};
 
 const MIB: usize = 1 << 20;
@@ -71,23 +63,6 @@ async fn abandoned_query_frees_its_memory_while_the_thread_hangs() {
 }
 
 #[tokio::test]
-async fn remote_commands_beyond_the_budget_are_refused() {
-    let (cluster, node) = single().await;
-    let client = connect(&cluster, 1).await;
-    let _gate = hang(&node).await;
-
-    let mut calls = JoinSet::new();
-    for _ in 0..33 {
-        let client = connect(&cluster, 1).await;
-        calls.spawn(async move { client.propose(vec![0; MIB]).await });
-    }
-
-    let first = calls.join_next().await.unwrap().unwrap();
-    assert_fails(first, ErrorKind::Unavailable, "too many requests");
-    client.status().await.unwrap();
-}
-
-#[tokio::test]
 async fn flood_of_queries_crowds_out_neither_messages_nor_commands() {
     let cluster = steady(2).formed().await;
     let leader = cluster.node(1);
@@ -120,59 +95,19 @@ async fn hanging_follower_does_not_delay_the_others_and_catches_up() {
         .unwrap();
 }
 
-/// Each call sends a command but never ends its request, so that no handler sees it.
+/// tonic would otherwise keep up to 4 MiB for each of the many calls of a connection.
 #[tokio::test]
-async fn unfinished_requests_beyond_the_budget_are_refused() {
+async fn service_for_administration_refuses_a_large_request() {
     let (cluster, _node) = single().await;
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.addresses[&1]));
-    let client = Grpc::new(endpoint.unwrap().connect_lazy());
+    let client = connect(&cluster, 1).await;
 
-    let mut calls = JoinSet::new();
-    for mut client in vec![client; 33] {
-        let command = vec![0; MIB].into();
-        let body = tokio_stream::once(ProposeRequest { command }).chain(tokio_stream::pending());
-        let path = "/raft_rocks.admin.v1.Admin/Propose".parse().unwrap();
-        let codec = ProstCodec::<_, ()>::default();
-
-        client.ready().await.unwrap();
-        calls.spawn(async move {
-            client
-                .client_streaming(tonic::Request::new(body), path, codec)
-                .await
-        });
-    }
-
-    let refusal = in_time(calls.join_next())
+    let error = client
+        .add(NewMember::voter("x".repeat(5000)))
         .await
-        .unwrap()
-        .unwrap()
         .unwrap_err();
-    assert_eq!(
-        refusal.metadata().get("raft-rocks-error").unwrap(),
-        "unavailable"
-    );
-    connect(&cluster, 1).await.status().await.unwrap();
-}
 
-/// Regression: each timeout reset a stream, and 20 resets could close the connection of all
-/// callers. The leader skips a command whose stream is reset.
-#[tokio::test]
-async fn forwarded_call_outlasts_the_timeout_of_its_caller() {
-    let cluster = steady(2).formed().await;
-    let impatient = cluster.node(2).with_timeout(SHORT);
-    let gate = hang(cluster.node(1)).await;
-
-    while !impatient
-        .propose("x")
-        .await
-        .unwrap_err()
-        .is_outcome_unknown()
-    {}
-    impatient.propose("y").await.unwrap_err();
-    drop(gate);
-
-    let is_applied = async || (count(cluster.node(2), "x").await == 1).then_some(());
-    until("the command", is_applied).await;
+    assert!(error.to_string().contains("too large"), "{error}");
+    client.status().await.unwrap();
 }
 
 #[tokio::test]

@@ -1,13 +1,42 @@
 //! Nodes within the tonic server of an application.
 
+use std::time::Duration;
+
+use raft_rocks::node::MachineResult;
 use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, Node, Party};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{Router, TcpIncoming};
 use tonic::transport::{Server, ServerTlsConfig};
 
 use crate::admin::connect;
 use crate::echo::{Echo, patterned};
 use crate::steady::{COMMAND_BYTES_MAX, assert_fails, form, in_time, steady, steady_of};
+
+/// The time in which the calls of clients can end after the stop of the node.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Serves until the node has stopped, and returns the cause of its stop.
+async fn serve_until_stop<M>(
+    node: &Node<M>,
+    router: Router,
+    port: TcpIncoming,
+) -> MachineResult<()> {
+    let stop = async { drop(node.stopped().await) };
+    let serving = router.serve_with_incoming_shutdown(port.with_nodelay(Some(true)), stop);
+
+    // tonic alone would wait forever for a client that is frozen, or keeps a stream open.
+    let deadline = async {
+        drop(node.stopped().await);
+        tokio::time::sleep(GRACE_PERIOD).await;
+    };
+    tokio::select! {
+        result = serving => result?,
+        () = deadline => {}
+    }
+    Ok(node.stopped().await?)
+}
 
 /// Serves the routes of a node with tonic's default limits, until the node has stopped.
 pub fn serve<M: Machine>(node: &Node<M>, tls: Option<ServerTlsConfig>) -> JoinHandle<()> {
@@ -16,12 +45,28 @@ pub fn serve<M: Machine>(node: &Node<M>, tls: Option<ServerTlsConfig>) -> JoinHa
         server = server.tls_config(tls).unwrap();
     }
     let router = server.add_routes(node.routes());
-    let incoming = TcpIncoming::bind(node.status().address.parse().unwrap()).unwrap();
+    let port = TcpIncoming::bind(node.status().address.parse().unwrap()).unwrap();
 
     let node = node.clone();
-    let end = async move { drop(node.stopped().await) };
-    let serving = router.serve_with_incoming_shutdown(incoming.with_nodelay(Some(true)), end);
-    tokio::spawn(async { serving.await.unwrap() })
+    tokio::spawn(async move { serve_until_stop(&node, router, port).await.unwrap() })
+}
+
+/// Regression: the guide's server kept running after the shutdown of its node.
+#[tokio::test]
+async fn server_ends_by_its_deadline_although_a_client_stays() {
+    let mut cluster = steady(1);
+    let options = cluster.options(1).without_listener();
+    let node = cluster.start_with(1, options).await;
+    let server = serve(&node, None);
+
+    // This client begins HTTP/2, and then ignores the server's request to end.
+    let mut client = TcpStream::connect(&cluster.addresses[&1]).await.unwrap();
+    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    client.write_all(preface_and_settings).await.unwrap();
+    client.read_u8().await.unwrap();
+
+    node.shutdown().await.unwrap();
+    in_time(server).await.unwrap();
 }
 
 #[tokio::test]
@@ -38,8 +83,8 @@ async fn default_server_carries_the_largest_command_and_ends_with_its_node() {
         form(&cluster).await;
 
         let largest = patterned(COMMAND_BYTES_MAX);
-        let client = connect(&cluster, 2).await;
-        assert!(client.propose(&*largest).await.unwrap() == largest.repeat(2));
+        assert!(cluster.node(2).propose(&*largest).await.unwrap() == largest.repeat(2));
+        connect(&cluster, 2).await.snapshot().await.unwrap();
 
         cluster.node(1).shutdown().await.unwrap();
         in_time(&mut servers[0]).await.unwrap();

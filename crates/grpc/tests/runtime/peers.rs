@@ -115,14 +115,10 @@ impl Caller {
         Ok(self.client.clone().probe(request).await?.into_inner())
     }
 
-    /// Asserts that the caller can send no message and no command, and learns no members.
+    /// Asserts that the caller can send no message and no request, and learns no members.
     async fn assert_is_refused(&self, code: Code, reason: &str) {
         assert_status(self.send_message().await, code, reason);
-        assert_status(
-            self.forward(Some(Action::Propose("x".into()))).await,
-            code,
-            reason,
-        );
+        assert_status(self.forward(Some(Action::HandOver(1))).await, code, reason);
         assert_eq!(self.probe().await.unwrap_or_default().members, []);
     }
 }
@@ -199,13 +195,13 @@ async fn certificate_covers_only_the_ids_of_its_number() {
 }
 
 #[tokio::test]
-async fn id_newer_than_the_table_may_send_messages_but_no_commands() {
+async fn id_newer_than_the_table_may_send_messages_but_no_requests() {
     let cluster = steady(1).with_tls().formed().await;
     let caller = Caller::new(&cluster, Party::Node(5), 5, 9);
 
     caller.send_message().await.unwrap();
-    let command = caller.forward(Some(Action::Propose("x".into()))).await;
-    assert_status(command, Code::Unavailable, "not known as a member");
+    let request = caller.forward(Some(Action::HandOver(1))).await;
+    assert_status(request, Code::Unavailable, "not known as a member");
     assert_is_undisturbed(&cluster).await;
 }
 
@@ -285,13 +281,15 @@ async fn oversized_and_malformed_input_is_refused() {
     let endless = vec![caller.first_frame(), part.clone(), part];
     assert_status(caller.send(endless).await, invalid, "too large");
 
-    let command = |len| Some(Action::Propose(vec![0; len].into()));
+    let publication = |len| {
+        let kind = Some(edit::Kind::Publish(vec![0; len]));
+        Some(Action::Edit(Edit { kind }))
+    };
     for (action, code, reason) in [
         (None, invalid, "upgrade"),
         (Some(Action::Edit(Edit::default())), invalid, "upgrade"),
-        (command(0), invalid, "empty"),
-        (command((4 << 20) - 1000), invalid, "bytes"),
-        (command(5 << 20), Code::OutOfRange, "too large"),
+        (publication(2000), invalid, "bytes"),
+        (publication(5 << 20), Code::OutOfRange, "too large"),
     ] {
         assert_status(caller.forward(action).await, code, reason);
     }

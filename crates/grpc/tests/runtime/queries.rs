@@ -56,6 +56,25 @@ async fn follower_redirects_leader_queries_and_serves_local_ones_alone() {
     assert!(has_x(&alone, Consistency::Local).await.unwrap());
 }
 
+/// The followers commit and apply the command, while the leader waits for its disk.
+#[tokio::test]
+async fn leader_query_sees_a_command_that_a_follower_has_acknowledged_first() {
+    let cluster = steady(3).formed().await;
+    let leader = cluster.node(1);
+    let store = leader.store().unwrap();
+    cluster.node(2).propose("earlier").await.unwrap();
+    count(leader, "earlier").await;
+
+    store.hold_syncs();
+    store.allow_syncs_through(store.stats().writes);
+    cluster.node(2).propose("x").await.unwrap();
+    let query = begin(has_x(leader, Consistency::Leader));
+    assert!(!has_x(leader, Consistency::Local).await.unwrap());
+
+    store.allow_syncs_through(u64::MAX);
+    assert!(query.await.unwrap());
+}
+
 #[tokio::test]
 async fn node_without_a_cluster_serves_no_query() {
     let mut cluster = steady(1);

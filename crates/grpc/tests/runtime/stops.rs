@@ -63,18 +63,17 @@ async fn stop_ends_each_waiting_call_with_its_kind_while_the_thread_hangs() {
 }
 
 #[tokio::test]
-async fn stop_of_either_node_leaves_a_forwarded_command_unknown() {
-    for stopped in [1, 2] {
-        let cluster = steady(2).formed().await;
-        let index = last_index(cluster.node(1));
+async fn stop_of_its_proposer_leaves_a_forwarded_command_unknown() {
+    let cluster = steady(2).formed().await;
+    let follower = cluster.node(2);
+    let _gate = hang(cluster.node(1)).await;
 
-        let _gate = hang(cluster.node(2)).await;
-        let forwarded = begin(cluster.node(2).propose("x"));
-        wait_for_entry(cluster.node(1), index + 1).await;
+    // The thread starts its tasks in their order.
+    let forwarded = begin(follower.propose("x"));
+    follower.query(Consistency::Local, |_, _| ()).await.unwrap();
+    follower.stop().await.unwrap();
 
-        let _stop = begin(cluster.node(stopped).stop());
-        assert!(forwarded.await.unwrap_err().is_outcome_unknown());
-    }
+    assert!(forwarded.await.unwrap_err().is_outcome_unknown());
 }
 
 #[tokio::test]

@@ -189,7 +189,7 @@ impl<M: Registers> Server<M> {
                 (Outcome::Readable, Request::Get { key }) => Response::Register(self.get(key)?),
                 (Outcome::Readable, _) => Response::Replica(self.replica()?),
                 (Outcome::MembersChanged | Outcome::HandedOver, _) => Response::Done,
-                (Outcome::Dropped, _) => Response::Refused,
+                (Outcome::Dropped | Outcome::Refused(_), _) => Response::Refused,
                 _ => Response::Unknown,
             };
             emit(&Event::Response { number, response });
