@@ -5,6 +5,7 @@
 //! requests end without an effect, and started ones with an unknown outcome. Last, it closes the
 //! store.
 
+mod commit_delay;
 mod event_loop;
 mod membership;
 mod peers;

@@ -72,7 +72,8 @@ impl<M: Machine> EventLoop<M> {
             self.start_tasks()?;
             let outcomes = self
                 .node
-                .handle_readies(|envelope| self.peers.send(&envelope))?;
+                .handle_readies(|envelope| self.peers.send(envelope))?;
+            self.peers.send_due();
 
             self.publish()?;
             self.requests.end(outcomes, &self.node);
@@ -82,7 +83,8 @@ impl<M: Machine> EventLoop<M> {
             next_step = if self.requests.has_queries() {
                 Instant::now()
             } else {
-                next_tick
+                let next_commit = self.peers.commit_delay.next_due();
+                next_tick.min(next_commit.unwrap_or(next_tick))
             };
         }
         Ok(())
@@ -90,6 +92,13 @@ impl<M: Machine> EventLoop<M> {
 
     /// Passes a message to the node. Returns only the errors that have stopped it.
     fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        if envelope.is_forward() {
+            let proposer = envelope.message().from;
+            self.peers
+                .commit_delay
+                .record_forward(proposer, Instant::now());
+        }
+
         match self.node.step(envelope) {
             Err(error) if error.is_fatal() => return Err(error.into()),
             Err(error) => self

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::time::Instant;
 
 use raft_rocks::node::Envelope;
 
+use super::commit_delay::CommitDelay;
 use crate::net::link::{Link, LinkOptions};
 use crate::shared::Shared;
 
@@ -21,6 +23,7 @@ pub(super) struct Peers {
     shared: Arc<Shared>,
     options: Arc<LinkOptions>,
     links: BTreeMap<u64, Link>,
+    pub commit_delay: CommitDelay,
 }
 
 impl Peers {
@@ -42,11 +45,27 @@ impl Peers {
             shared: Arc::clone(shared),
             options: Arc::new(options),
             links: BTreeMap::new(),
+            commit_delay: CommitDelay::default(),
+        }
+    }
+
+    /// Sends an envelope, unless it can wait for [`send_due`](Self::send_due).
+    pub(super) fn send(&mut self, envelope: Envelope) {
+        if let Some(envelope) = self.commit_delay.pass(envelope, Instant::now()) {
+            self.queue(&envelope);
+        }
+    }
+
+    /// Sends the envelopes whose delay has ended.
+    pub(super) fn send_due(&mut self) {
+        let now = Instant::now();
+        while let Some(envelope) = self.commit_delay.take_due(now) {
+            self.queue(&envelope);
         }
     }
 
     /// Queues an envelope on its receiver's link. Drops it if the receiver's address is unknown.
-    pub(super) fn send(&mut self, envelope: &Envelope) {
+    fn queue(&mut self, envelope: &Envelope) {
         if let Some(link) = self.link_to(envelope.to()) {
             link.send(envelope);
         }

@@ -1,7 +1,10 @@
 //! Queries, readers and snapshots.
 
-use raft_rocks_grpc::{Consistency, ErrorKind, Node, Result};
+use std::time::{Duration, Instant};
 
+use raft_rocks_grpc::{Consistency, ErrorKind, Node, Result, Status};
+
+use crate::cluster::wait_for;
 use crate::machine::{COUNTS, Counter, count};
 use crate::steady::{SHORT, assert_fails, begin, hang, single, steady};
 
@@ -54,6 +57,29 @@ async fn follower_redirects_leader_queries_and_serves_local_ones_alone() {
     cluster.stop(2).await;
     let alone = cluster.start(2).await;
     assert!(has_x(&alone, Consistency::Local).await.unwrap());
+}
+
+/// The leader has hardly any ticks. The commands outlast the exemption of its new term.
+#[tokio::test]
+async fn delayed_commit_reaches_an_idle_follower_without_a_heartbeat() {
+    let mut cluster = steady(2).formed().await;
+    cluster.stop(2).await;
+    let options = cluster.options(2).tick(Duration::from_secs(60));
+    let leader = cluster.start_with(2, options).await;
+    let follower = cluster.node(1);
+    follower.propose("x").await.unwrap();
+    follower.hand_over_to(2).await.unwrap();
+    let term = follower.status().raft.unwrap().term;
+
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_millis(1500) {
+        leader.propose("x").await.unwrap();
+
+        let index = leader.status().raft.unwrap().applied_index;
+        let has_applied = |status: &Status| status.raft.as_ref().unwrap().applied_index >= index;
+        let raft = wait_for(follower, has_applied).await.raft.unwrap();
+        assert_eq!((raft.term, raft.applied_index), (term, index));
+    }
 }
 
 /// The followers commit and apply the command, while the leader waits for its disk.
