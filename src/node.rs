@@ -317,7 +317,8 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or
-    /// [`Outcome::Dropped`]. Reads write nothing, and share their round of messages to a majority.
+    /// [`Outcome::Dropped`]. Reads write nothing, and share their round of messages to a majority:
+    /// those that begin during a round wait for the next one, for at most a tick.
     pub fn read(&mut self) -> RequestId {
         self.requests.add_read()
     }

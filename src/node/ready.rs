@@ -166,8 +166,10 @@ impl<M: StateMachine> DurableNode<M> {
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.
-        if self.requests.is_read_index_due() && self.raw.raft.commit_to_current_term() {
-            self.raw.read_index(self.requests.next_read_index_context());
+        let term = self.raw.raft.term;
+        if self.requests.is_read_index_due(term) && self.raw.raft.commit_to_current_term() {
+            self.raw
+                .read_index(self.requests.next_read_index_context(term));
         }
 
         // During a sync, new proposals wait so that they can share their messages.

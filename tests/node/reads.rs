@@ -83,8 +83,6 @@ fn former_leader_forwards_no_read_request() {
 
     cluster.node(1).step(request).unwrap();
     assert!(cluster.output(1).is_empty());
-
-    cluster.tick(&[2], 1);
     assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
 }
 
@@ -108,6 +106,57 @@ fn reads_during_a_round_share_the_next_one() {
         assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
     }
     assert_eq!(cluster.take_traffic(2).messages, 1);
+}
+
+#[test]
+fn one_read_request_is_in_flight_at_a_time() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    let mut reads = vec![cluster.node(2).read()];
+    let [request] = cluster.output(2).try_into().unwrap();
+
+    for _ in 0..3 {
+        reads.push(cluster.node(2).read());
+        assert_eq!(cluster.output(2), []);
+    }
+
+    cluster.take_traffic(1);
+    cluster.network().put_back(request);
+    cluster.settle();
+    for read in reads {
+        assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
+    }
+    assert_eq!(cluster.take_traffic(1).with_entries, 1);
+}
+
+#[test]
+fn lost_read_request_is_repeated_in_the_next_term_without_a_tick() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    let read = cluster.node(2).read();
+    cluster.output(2);
+
+    cluster.node(1).hand_over_to(3).unwrap();
+    cluster.settle();
+
+    assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
+}
+
+/// The gRPC runtime delays the appends without entries, and relies on this.
+#[test]
+fn read_on_an_idle_follower_needs_no_append_with_the_commit() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.lose(|envelope| {
+        let message = envelope.message();
+        let has_commit = message.entries.is_empty() && message.commit >= FIRST_PROPOSAL_INDEX;
+        envelope.to() == 2 && has_commit
+    });
+    cluster.propose(1);
+    assert_eq!(cluster.count(2), 0);
+
+    let read = cluster.node(2).read();
+    cluster.settle();
+
+    assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
+    assert_eq!(cluster.count(2), 1);
 }
 
 /// Only node 1 knows that its command is committed, so the commit index of its successor is stale.

@@ -5,7 +5,8 @@
 //! - A configuration change becomes a proposal, perhaps after the leader has held it. If its entry
 //!   enters a joint configuration, the request keeps waiting until the group has left that.
 //! - A read waits for the response to a `ReadIndex` request, which names a commit index, and then
-//!   for the machine to reach that index. One such request serves all earlier reads.
+//!   for the machine to reach that index. One such request is in flight at a time, and serves all
+//!   earlier reads.
 //! - A handover waits until the node reports its result.
 //!
 //! A command that this node forwards waits in the [proposer](crate::node::forwarding) instead.
@@ -80,6 +81,12 @@ struct PendingRead {
     index: Option<u64>,
 }
 
+#[derive(Clone, Copy)]
+struct SentReadIndex {
+    term: u64,
+    number: u64,
+}
+
 /// The pending requests, each kind in the order of its arrival.
 ///
 /// Invariants:
@@ -105,8 +112,8 @@ pub(in crate::node) struct Requests<T> {
     change: Option<PendingRequest>,
     handovers: Vec<PendingRequest>,
     reads: VecDeque<PendingRead>,
-    /// Whether a read waits for the node to make, or to retry, a `ReadIndex` request.
-    is_read_index_due: bool,
+    /// The `ReadIndex` request for whose response the later reads wait, until the next tick.
+    read_index: Option<SentReadIndex>,
     /// The outcomes that the caller has not taken yet.
     ended: Vec<(RequestId, Outcome<T>)>,
 }
@@ -124,7 +131,7 @@ impl<T> Requests<T> {
             change: None,
             handovers: Vec::new(),
             reads: VecDeque::new(),
-            is_read_index_due: false,
+            read_index: None,
             ended: Vec::new(),
         }
     }
@@ -203,7 +210,6 @@ impl<T> Requests<T> {
             request,
             index: None,
         });
-        self.is_read_index_due = true;
         request.id
     }
 
@@ -244,9 +250,8 @@ impl<T> Requests<T> {
             }
         }
 
-        // Retry the `ReadIndex` request while the newest read is unconfirmed, because the
-        // transport may have lost the request or its response.
-        self.is_read_index_due = self.reads.back().is_some_and(|read| read.index.is_none());
+        // The transport may have lost the `ReadIndex` request or its response.
+        self.read_index = None;
     }
 
     /// Ends the requests that have timed out.
@@ -362,14 +367,18 @@ impl<T> Requests<T> {
         self.ended.extend(ended);
     }
 
-    pub(in crate::node) fn is_read_index_due(&self) -> bool {
-        self.is_read_index_due
+    /// Returns whether a read is unconfirmed, and no `ReadIndex` request of `term` is in flight.
+    pub(in crate::node) fn is_read_index_due(&self, term: u64) -> bool {
+        let is_in_flight = self.read_index.is_some_and(|sent| sent.term == term);
+        !is_in_flight && self.reads.back().is_some_and(|read| read.index.is_none())
     }
 
-    /// Returns the context for a new `ReadIndex` request, which serves all reads so far.
-    pub(in crate::node) fn next_read_index_context(&mut self) -> Vec<u8> {
-        self.is_read_index_due = false;
-        self.unique_context()
+    /// Returns the context for a new `ReadIndex` request in `term`, which serves all reads so far.
+    pub(in crate::node) fn next_read_index_context(&mut self, term: u64) -> Vec<u8> {
+        let context = self.unique_context();
+        let number = self.last_number;
+        self.read_index = Some(SentReadIndex { term, number });
+        context
     }
 
     /// Returns the random bytes of this start, and a number above those of all earlier requests.
@@ -389,6 +398,8 @@ impl<T> Requests<T> {
                 continue;
             };
             let read_index_number = u64::from_be_bytes(*number_bytes);
+            self.read_index
+                .take_if(|sent| sent.number == read_index_number);
 
             for read in &mut self.reads {
                 if read.request.id.number >= read_index_number {
