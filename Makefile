@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-rest crash nemesis bench microbench fuzz book
+.PHONY: help demo test test-rest crash nemesis bench loads microbench fuzz book
 .PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash
 
 STAGE := scripts/stage
@@ -89,6 +89,10 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 	@$(if $(VOLUME),$(STAGE) "trial of the emulated volume" $(WITH_VOLUME) true)
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-bench --package raft-rocks-testkit --bin raft-rocks-bench
 	@$(STAGE) "comparison" $(WITH_VOLUME) $(CARGO_TARGET_DIR)/release/raft-rocks-bench compare $(if $(VOLUME),--volume-dir $(VOLUME_DIR)) $(COMPARE)
+
+loads: setup ## Measures the gRPC runtime in three processes, also after a kill of the leader; LOADS passes flags (--help)
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-loads --package raft-rocks-testkit --bin raft-rocks-loads
+	@$(STAGE) "loads" $(CARGO_TARGET_DIR)/release/raft-rocks-loads $(LOADS)
 
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)

@@ -1,0 +1,36 @@
+//! `make loads`: measures the gRPC runtime through its public API.
+//!
+//! Each run of a `load` gets a new `cluster` of three processes on loopback, with their stores in
+//! memory. Each process is this program as a `node`, and the clients are tasks in one of them. The
+//! `report` has the medians of the runs.
+#![cfg_attr(
+    target_os = "linux",
+    expect(
+        clippy::disallowed_methods,
+        reason = "a measurement lasts a given time"
+    )
+)]
+
+#[cfg(target_os = "linux")]
+mod cluster;
+#[cfg(target_os = "linux")]
+mod load;
+#[cfg(target_os = "linux")]
+mod node;
+#[cfg(target_os = "linux")]
+mod report;
+
+use raft_rocks::node::MachineResult as Result;
+
+#[cfg(target_os = "linux")]
+fn main() -> Result<()> {
+    match std::env::var(load::SETTINGS_VARIABLE) {
+        Ok(settings) => node::serve(serde_json::from_str(&settings)?),
+        Err(_) => report::run(&clap::Parser::parse()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> Result<()> {
+    Err("the loads run only on Linux".into())
+}

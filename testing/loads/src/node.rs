@@ -1,0 +1,217 @@
+//! One node with default options, and its clients.
+
+mod system;
+
+use std::sync::Arc;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use raft_rocks::node::{Context, RowMachine};
+use raft_rocks_grpc::{Consistency, Node, Options};
+use tokio::runtime::{Builder, Handle};
+
+use crate::Result;
+use crate::load::{Clients, Costs, Measurement, Order, Settings};
+
+const FAMILY: &str = "values";
+const COMMAND_BYTES: usize = 128;
+/// With this many keys, the rows take 16 MiB.
+const KEYS: u64 = 1 << 17;
+const WORKER_THREADS: usize = 2;
+
+/// Stores each command under its first 8 bytes, and returns those.
+struct Values;
+
+impl RowMachine for Values {
+    type Output = u64;
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> Result<u64> {
+        let (key, value) = command.split_first_chunk().ok_or("a command has no key")?;
+        context.put(FAMILY, key, value);
+        Ok(u64::from_be_bytes(*key))
+    }
+}
+
+/// Runs the node until its input ends.
+pub fn serve(settings: Settings) -> Result<()> {
+    system::delay_syncs(settings.load.sync_delay());
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(WORKER_THREADS)
+        .enable_all()
+        .build()?;
+    let host = Arc::new(Host {
+        node: runtime.block_on(start(&settings))?,
+        results: Mutex::default(),
+    });
+
+    for line in std::io::stdin().lines() {
+        match serde_json::from_str(&line?)? {
+            Order::StartClients => host.start_clients(settings.load.clients(), runtime.handle()),
+            Order::Measure(time) => println!("{}", serde_json::json!(host.measure(time)?)),
+        }
+    }
+    Ok(())
+}
+
+/// Starts the node, and prints its address. Prints whether it leads once there are three voters.
+async fn start(settings: &Settings) -> Result<Node<Values>> {
+    let options = Options::new("127.0.0.1:0")
+        .number(settings.number)
+        .seeds(&settings.seed);
+    let node = Node::start(&settings.dir, Values, options).await?;
+    if settings.seed.is_none() {
+        node.init().await?;
+    }
+    println!("{}", serde_json::json!(node.status().address));
+
+    let forming = node.wait_for(|status| status.voters().len() == 3 && status.leader.is_some());
+    println!("{}", forming.await?.leading_term.is_some());
+    Ok(node)
+}
+
+/// A node, and the results of its clients since the start of the measurement.
+struct Host {
+    node: Node<Values>,
+    results: Mutex<Results>,
+}
+
+#[derive(Default)]
+struct Results {
+    /// The latency of each successful request.
+    latencies: Vec<Duration>,
+    last_success: Option<Instant>,
+    longest_pause: Duration,
+    failures: u64,
+    wrong_outputs: u64,
+}
+
+impl Results {
+    fn add_success(&mut self, begin: Instant) {
+        self.latencies.push(begin.elapsed());
+        self.end_pause();
+    }
+
+    fn end_pause(&mut self) {
+        let now = Instant::now();
+        if let Some(last) = self.last_success.replace(now) {
+            self.longest_pause = self.longest_pause.max(now - last);
+        }
+    }
+
+    fn latency_at(&self, percent: usize) -> Duration {
+        let position = self.latencies.len() * percent / 100;
+        self.latencies.get(position).copied().unwrap_or_default()
+    }
+}
+
+impl Host {
+    fn start_clients(self: &Arc<Self>, clients: Clients, runtime: &Handle) {
+        match clients {
+            Clients::Writers(count) => {
+                for _ in 0..count {
+                    runtime.spawn(Arc::clone(self).keep_writing());
+                }
+            }
+            Clients::Readers(count) => {
+                for _ in 0..count {
+                    runtime.spawn(Arc::clone(self).keep_reading());
+                }
+            }
+            Clients::Arrivals { per_second } => {
+                // The timers of tokio are too coarse for this pace.
+                let host = Arc::clone(self);
+                let runtime = runtime.clone();
+                thread::spawn(move || host.write_at_random_times(per_second, &runtime));
+            }
+        }
+    }
+
+    async fn keep_writing(self: Arc<Self>) {
+        loop {
+            self.write(Instant::now()).await;
+        }
+    }
+
+    /// Starts commands as a Poisson process. Each latency counts from the planned time.
+    fn write_at_random_times(self: Arc<Self>, per_second: f64, runtime: &Handle) {
+        let mut due = Instant::now();
+        loop {
+            due += Duration::from_secs_f64(-(1.0 - fastrand::f64()).ln() / per_second);
+            sleep(due.saturating_duration_since(Instant::now()));
+
+            let host = Arc::clone(&self);
+            runtime.spawn(async move { host.write(due).await });
+        }
+    }
+
+    async fn write(&self, begin: Instant) {
+        let key = fastrand::u64(..KEYS);
+        let mut value = [0; COMMAND_BYTES - size_of::<u64>()];
+        fastrand::fill(&mut value);
+
+        let result = self
+            .node
+            .propose([&key.to_be_bytes()[..], &value].concat())
+            .await;
+
+        let mut results = self.results.lock();
+        match result {
+            Ok(output) if output == key => results.add_success(begin),
+            Ok(_) => results.wrong_outputs += 1,
+            Err(_) => results.failures += 1,
+        }
+    }
+
+    async fn keep_reading(self: Arc<Self>) {
+        loop {
+            let begin = Instant::now();
+            let key = fastrand::u64(..KEYS).to_be_bytes();
+            let query = self.node.query(Consistency::Linearizable, move |_, rows| {
+                rows.get(FAMILY, key)
+            });
+
+            match query.await {
+                Ok(Ok(_)) => self.results.lock().add_success(begin),
+                _ => self.results.lock().failures += 1,
+            }
+        }
+    }
+
+    /// Returns the results and the costs of this process during the next `time`.
+    fn measure(&self, time: Duration) -> Result<Measurement> {
+        let before = system::costs()?;
+        let begin = Instant::now();
+        *self.results.lock() = Results {
+            last_success: Some(begin),
+            ..Results::default()
+        };
+
+        sleep(time);
+
+        let mut results = std::mem::take(&mut *self.results.lock());
+        results.end_pause();
+        let time = begin.elapsed();
+        let after = system::costs()?;
+
+        results.latencies.sort_unstable();
+        Ok(Measurement {
+            time,
+            successes: results.latencies.len() as u64,
+            failures: results.failures,
+            wrong_outputs: results.wrong_outputs,
+            p50: results.latency_at(50),
+            p99: results.latency_at(99),
+            pause: results.longest_pause,
+            costs: Costs {
+                cpu_time: after.cpu_time - before.cpu_time,
+                // The packets of a closed socket no longer count.
+                packets: after.packets.saturating_sub(before.packets),
+            },
+        })
+    }
+}
