@@ -17,10 +17,11 @@ use tokio::runtime::Runtime;
 
 use crate::args::Args;
 use crate::etcd::Etcd;
-use crate::load::{Burst, Client, Workload};
+use crate::failover::Failover;
+use crate::load::{Address, Burst, Client, Workload};
 use crate::report::{Disk, Report, Row, SERVER};
 use crate::server::Server;
-use crate::{activity, etcd, load, server};
+use crate::{activity, failover, load, server};
 
 const WARM_UP_CLIENTS: usize = 64;
 /// Idle time of the disk between two turns.
@@ -62,24 +63,45 @@ impl System {
             .sum()
     }
 
-    /// Connects clients to the leader.
-    async fn clients(&self, count: usize) -> Result<Vec<Client>> {
-        let mut clients = Vec::with_capacity(count);
+    /// Returns the address of each node, in the order of `nodes`.
+    fn addresses(&self) -> Vec<Address> {
         match self {
             System::Server(server) | System::Baseline(server) => {
-                let leader = server.leader().await?;
-                for _ in 0..count {
-                    clients.push(Client::Redis(server::connect(&leader).await?));
-                }
+                let addresses = server.nodes.iter().map(|node| node.redis.clone());
+                addresses.map(Address::Redis).collect()
             }
-            System::Etcd(etcd) => {
-                let leader = etcd.leader().await?;
-                for _ in 0..count {
-                    clients.push(Client::Etcd(etcd::connect(&leader).await?));
-                }
+            System::Etcd(etcd) => etcd.clients.iter().cloned().map(Address::Etcd).collect(),
+        }
+    }
+
+    async fn leader(&self) -> Result<Address> {
+        match self {
+            System::Server(server) | System::Baseline(server) => {
+                Ok(Address::Redis(server.leader().await?))
             }
+            System::Etcd(etcd) => Ok(Address::Etcd(etcd.leader().await?)),
+        }
+    }
+
+    /// Connects clients to the leader.
+    async fn clients(&self, count: usize) -> Result<Vec<Client>> {
+        let leader = self.leader().await?;
+        let mut clients = Vec::with_capacity(count);
+        for _ in 0..count {
+            clients.push(leader.connect().await?);
         }
         Ok(clients)
+    }
+
+    /// Kills the leader while clients write at a follower.
+    async fn fail_over(&self, time: Duration) -> Result<Failover> {
+        let leader = self.leader().await?;
+        let mut followers = Vec::from_iter(self.addresses().into_iter().zip(self.nodes()));
+        let position = followers.iter().position(|(address, _)| *address == leader);
+        let (_, victim) = followers.remove(position.context("the leader is no known node")?);
+
+        let (follower, _) = followers.first().context("the cluster has no follower")?;
+        failover::measure(self.name(), victim, follower, time).await
     }
 }
 
@@ -101,6 +123,7 @@ pub fn run(args: &Args) -> Result<()> {
         let mut disk = Disk::new(dir)?;
         println!("{}", disk.line());
         measure(args, &runtime, dir, etcd.is_some(), &mut disk)?;
+        measure_failovers(args, &runtime, dir, etcd.is_some(), &mut disk)?;
         report.add(disk);
         // The report is saved after each directory, because the next one may be too small.
         report.write(&args.out)?;
@@ -155,6 +178,27 @@ fn measure(
         disk.add_gets(row);
     }
     bar.finish_and_clear();
+    Ok(())
+}
+
+/// Kills the leader of each system once per run. Each run has new clusters.
+fn measure_failovers(
+    args: &Args,
+    runtime: &Runtime,
+    dir: &Path,
+    has_etcd: bool,
+    disk: &mut Disk,
+) -> Result<()> {
+    let time = Duration::from_millis(args.failover_ms);
+
+    for _ in 0..args.runs {
+        let data = tempfile::tempdir_in(dir)?;
+        for system in runtime.block_on(start(args, data.path(), has_etcd))? {
+            let failover = runtime.block_on(system.fail_over(time))?;
+            println!("{}", failover.line());
+            disk.add_failover(failover);
+        }
+    }
     Ok(())
 }
 

@@ -28,7 +28,8 @@ const NODES: usize = 3;
 
 /// A running cluster.
 pub struct Etcd {
-    clients: Vec<String>,
+    /// The URL at which each node serves its clients.
+    pub clients: Vec<String>,
     pub nodes: Vec<Process>,
 }
 

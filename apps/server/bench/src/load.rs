@@ -10,6 +10,7 @@ use tonic::transport::Channel;
 
 use crate::etcd::proto::kv_client::KvClient;
 use crate::etcd::proto::{PutRequest, RangeRequest};
+use crate::{etcd, server};
 
 /// Size of the values, which are random.
 pub const VALUE_BYTES: usize = 256;
@@ -32,6 +33,22 @@ impl Workload {
     }
 }
 
+/// The address at which a node serves its clients.
+#[derive(Clone, PartialEq)]
+pub enum Address {
+    Redis(String),
+    Etcd(String),
+}
+
+impl Address {
+    pub async fn connect(&self) -> Result<Client> {
+        match self {
+            Address::Redis(address) => Ok(Client::Redis(server::connect(address).await?)),
+            Address::Etcd(url) => Ok(Client::Etcd(etcd::connect(url).await?)),
+        }
+    }
+}
+
 /// A connection to a node.
 pub enum Client {
     /// To raft-rocks-server.
@@ -50,7 +67,7 @@ pub struct Burst {
 }
 
 impl Client {
-    async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
+    pub async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
         match self {
             Client::Redis(connection) => {
                 let mut set = redis::cmd("SET");

@@ -4,6 +4,7 @@ mod activity;
 mod args;
 mod comparison;
 mod etcd;
+mod failover;
 mod load;
 mod report;
 mod server;

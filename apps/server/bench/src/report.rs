@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::activity::Activity;
 use crate::args::Args;
+use crate::failover::Failover;
 
 /// The name of the system with which the others are compared.
 pub const SERVER: &str = "raft-rocks-server";
@@ -72,6 +73,8 @@ pub struct Disk {
     results: Vec<Row>,
     /// The reads of one client while the others put.
     gets: Vec<Row>,
+    /// The kills of leaders, one for each system and run.
+    failovers: Vec<Failover>,
 }
 
 impl Disk {
@@ -83,6 +86,7 @@ impl Disk {
             sync: [SyncLatency::measure(dir, 1)?, SyncLatency::measure(dir, 3)?],
             results: Vec::new(),
             gets: Vec::new(),
+            failovers: Vec::new(),
         })
     }
 
@@ -92,6 +96,10 @@ impl Disk {
 
     pub fn add_gets(&mut self, row: Row) {
         self.gets.push(row);
+    }
+
+    pub fn add_failover(&mut self, failover: Failover) {
+        self.failovers.push(failover);
     }
 
     pub fn line(&self) -> String {

@@ -40,7 +40,8 @@ fn check_report(etcd: &str, systems: &[&str]) {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-server-bench"))
         .args(["--clients", "1,4", "--runs", "1", "--rounds", "2"])
-        .args(["--burst-ms", "50", "--etcd", etcd, "--server"])
+        .args(["--burst-ms", "50", "--failover-ms", "500"])
+        .args(["--etcd", etcd, "--server"])
         .arg(std::env::current_exe().unwrap())
         .arg("--baseline")
         .arg(std::env::current_exe().unwrap())
@@ -85,6 +86,13 @@ fn check_report(etcd: &str, systems: &[&str]) {
             0.0 < number("p50_us") && number("p50_us") <= number("p99_us"),
             "{row}"
         );
+    }
+
+    let failovers = disk["failovers"].as_array().unwrap();
+    assert_eq!(failovers.len(), systems.len());
+    for (failover, system) in failovers.iter().zip(systems) {
+        assert_eq!(failover["system"], *system);
+        assert!(failover["pause_ms"].as_f64().unwrap() > 0.0, "{failover}");
     }
 
     let plot = fs::read_to_string(dir.path().join("cluster.svg")).unwrap();
