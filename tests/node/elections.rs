@@ -1,6 +1,7 @@
 //! Elections after timeouts and partitions, and the durability of their votes.
 
-use raft::eraftpb::MessageType::{MsgRequestVote, MsgRequestVoteResponse};
+use raft::eraftpb::ConfChangeType::RemoveNode;
+use raft::eraftpb::MessageType::{MsgRequestVote, MsgRequestVoteResponse, MsgTimeoutNow};
 use raft_rocks::node::Role;
 
 use crate::harness::counters::Place;
@@ -146,4 +147,23 @@ fn wrong_report_of_one_follower_changes_no_term() {
         assert_eq!(cluster.take_traffic(1).messages, 0);
         cluster.tick(&[1], HEARTBEAT_TICKS + 1);
     }
+}
+
+/// Regression: a sole voter that had forgotten its former leader took a late message of that leader
+/// for another history, and stopped.
+#[test]
+fn sole_voter_accepts_a_late_message_of_its_dead_leader() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
+    let late_heartbeat = cluster.output(1).pop().unwrap();
+
+    cluster.lose_kind(MsgTimeoutNow);
+    cluster.change(RemoveNode, 1);
+    cluster.stop(1);
+    cluster.node(2).report_dead(1);
+    cluster.node(2).step(late_heartbeat).unwrap();
+
+    assert!(cluster.node(2).status().disputed.is_empty());
+    cluster.tick(&[2], 2 * ELECTION_TICKS);
+    assert_eq!(cluster.node(2).leader(), Some(2));
 }

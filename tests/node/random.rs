@@ -57,7 +57,7 @@ const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds of `make test`. One of them has rows.
 const BRIEF_ROUND: [u64; 3] = [1, 30, 2146];
 /// The seeds of `make check`. Three of them have rows, and one has the default sizes.
-const THOROUGH_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
+const THOROUGH_ROUND: [u64; 12] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The entries that one digest covers.

@@ -196,8 +196,9 @@ fn find_contradiction(raft: &Raft<RaftMachineStorage>, message: &Message) -> Opt
         return Some(format!("so does node {leader}"));
     }
 
-    // The leader may have made this node the only voter in its last term, and is then still known.
-    if is_sole_voter(raft) && raft.leader_id != message.from {
+    // The leader of the current term may have won before this node became the only voter. The
+    // leader of a later term would have needed this node's vote, also in the former configuration.
+    if is_sole_voter(raft) && message.term > raft.term {
         return Some("this node knows of no voter other than itself".to_owned());
     }
 
