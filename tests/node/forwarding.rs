@@ -354,7 +354,7 @@ fn proposer_refuses_commands_beyond_its_window() {
 
     for (len, expected_count) in [(10 * KIB, 10), (2, 1249)] {
         let node = cluster.node(2);
-        let count = (0..)
+        let count = (0..2 * expected_count)
             .take_while(|_| node.propose(command(len)).is_ok())
             .count();
         assert_eq!(count, expected_count);
