@@ -31,6 +31,8 @@ pub(crate) const ANY_RECEIVER: u64 = 0;
 pub(crate) struct Identity {
     pub cluster: String,
     pub contact: Arc<Contact>,
+    /// The same as [`Shared::instance`].
+    pub instance: String,
 }
 
 impl Identity {
@@ -39,6 +41,7 @@ impl Identity {
             cluster: self.cluster.clone(),
             sender: Some(Contact::clone(&self.contact)),
             receiver,
+            instance: self.instance.clone(),
         }
     }
 }
@@ -84,7 +87,8 @@ pub(crate) struct Shared {
     pub options: Options,
     /// The runtime that has started the node. A caller's runtime may pause or end before the node.
     pub runtime: Handle,
-    /// A random id of this start, by which the node recognises its own probes.
+    /// A random id of this start, by which the node recognises its own probes, and the others its
+    /// restart.
     pub instance: String,
     pub store_id: Vec<u8>,
     /// Set once the node runs as a member.

@@ -109,6 +109,7 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
         cluster: cluster.clone(),
         sender: Some(sender),
         receiver: leader.id,
+        instance: shared.instance.clone(),
     };
     let edit = Edit {
         kind: Some(EditKind::Join(join)),

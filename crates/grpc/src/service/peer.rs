@@ -1,7 +1,9 @@
 //! The service for the other nodes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use raft_rocks::node::Envelope;
 use tokio::sync::mpsc;
@@ -37,6 +39,8 @@ type Receipts = mpsc::Sender<Result<Empty, Status>>;
 pub(super) struct PeerService {
     shared: Arc<Shared>,
     refusals: Arc<RateLimitedLog>,
+    /// The start that has opened the last stream of each node, by its Raft id.
+    instances: Arc<Mutex<HashMap<u64, String>>>,
 }
 
 #[tonic::async_trait]
@@ -134,6 +138,7 @@ impl PeerService {
         PeerService {
             shared: Arc::clone(shared),
             refusals: Arc::default(),
+            instances: Arc::default(),
         }
     }
 
@@ -205,8 +210,24 @@ impl PeerService {
                 .warn(|| "refused a stream from a node of another cluster".to_owned());
         }
 
+        let instance = header.as_ref().map(|header| header.instance.clone());
         let sender = check_header(shared, header, certified)?;
+        self.report_restart(&sender, instance.unwrap_or_default())
+            .await;
         Ok((sender, frames))
+    }
+
+    /// Tells the node if a stream proves that an earlier process of its sender has ended. After a
+    /// quick restart, or behind a proxy, the port of that process has refused no connection.
+    async fn report_restart(&self, sender: &Contact, instance: String) {
+        if self.shared.address_book.lock().check(sender).is_err() {
+            return;
+        }
+
+        let earlier = self.instances.lock().insert(sender.id, instance.clone());
+        if earlier.is_some_and(|earlier| earlier != instance) {
+            self.report_dead(sender).await;
+        }
     }
 
     /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
@@ -237,10 +258,14 @@ impl PeerService {
 
         if was_leader && refuses_connections(&sender.address).await {
             log::info!("the leader, node {}, refuses connections", sender.number);
-            let reservation = shared.budgets.messages.reserve(0).await;
-            let arrival = Arrival::Dead(sender.id);
-            shared.mailbox.push_arrival(arrival, reservation);
+            self.report_dead(sender).await;
         }
+    }
+
+    async fn report_dead(&self, node: &Contact) {
+        let reservation = self.shared.budgets.messages.reserve(0).await;
+        let arrival = Arrival::Dead(node.id);
+        self.shared.mailbox.push_arrival(arrival, reservation);
     }
 
     /// Notes the call of a member if this node is empty. Only members send a header.

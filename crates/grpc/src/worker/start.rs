@@ -490,9 +490,11 @@ impl Membership {
         drop(address_book);
 
         let contact = Arc::new(contact);
-        shared
-            .identity
-            .get_or_init(|| Identity { cluster, contact });
+        shared.identity.get_or_init(|| Identity {
+            cluster,
+            contact,
+            instance: shared.instance.clone(),
+        });
         EventLoop::new(shared, node).map(Box::new)
     }
 }

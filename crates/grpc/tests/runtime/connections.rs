@@ -6,6 +6,7 @@ use raft_rocks_grpc::{AdminClient, ErrorKind};
 use raft_rocks_testkit::until;
 
 use crate::cluster::{Cluster, TICK, new_address, wait_for};
+use crate::failovers::without_timeouts;
 use crate::machine::count;
 use crate::operator::{SHORT_TIMEOUT, assert_never, quick_elections, write};
 use crate::proxy::{Proxy, Relay};
@@ -91,6 +92,23 @@ async fn broken_connections_of_a_running_leader_cause_no_election() {
         status.leading_term != term
     })
     .await;
+}
+
+/// The proxy accepts connections, like a leader's port after a quick restart.
+///
+/// Regression: the followers waited for an election timeout.
+#[tokio::test]
+async fn restart_of_the_leader_is_noticed_without_a_refused_connection() {
+    let mut cluster: Cluster = Cluster::new(3);
+    cluster.customize = without_timeouts;
+    let fronts = form_behind_proxies(&mut cluster).await;
+    write_on_each_node(&cluster).await;
+
+    cluster.stop(1).await;
+    let options = cluster.options(1).listen_on(&fronts[&1].listen);
+    cluster.start_with(1, options).await;
+
+    write(cluster.node(3), "y").await;
 }
 
 /// For a while, the leader's address leads to node 3, as after an exchange of IP addresses.

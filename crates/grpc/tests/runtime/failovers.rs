@@ -15,7 +15,7 @@ use crate::steady::{assert_fails, begin, hang, in_time, steady};
 const WRITERS_PER_NODE: usize = 8;
 
 /// Sets an election timeout of an hour, so that only a report or a handover replaces a leader.
-fn without_timeouts(options: Options) -> Options {
+pub fn without_timeouts(options: Options) -> Options {
     options.node_config(|config| config.raft.election_tick = 144_000)
 }
 

@@ -52,6 +52,7 @@ impl Caller {
             cluster: self.cluster.clone(),
             sender: Some(self.sender.clone()),
             receiver: self.receiver,
+            instance: String::new(),
         })
     }
 
