@@ -339,7 +339,8 @@ impl<M> Node<M> {
         self.call().remove(number).await
     }
 
-    /// [Removes](Self::remove) this node, which then stops with [`ErrorKind::Removed`].
+    /// [Removes](Self::remove) this node, which then stops with [`ErrorKind::Removed`]. Its commands
+    /// in progress first get an election timeout to end, unlike at a removal by another member.
     ///
     /// # Errors
     /// As `remove`.
@@ -386,12 +387,7 @@ impl<M> Node<M> {
             log::debug!("the node stops without a handover: {error}");
         }
 
-        // Each running command holds a part of this budget, so the whole budget is free once all
-        // have ended. Holding it keeps new commands out until the stop.
-        let _drained = Call::new(shared, timeout)
-            .wait("commands", shared.budgets.commands.reserve_all())
-            .await;
-        self.stop().await
+        self.call().after_commands(self.stop()).await
     }
 
     /// Stops the node without a handover, and ends all its calls. After a success, the directory

@@ -6,6 +6,7 @@
 //! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
 //! 3. A task keeps its share of the memory budget until it ends, even if its caller gives up.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,12 +103,10 @@ impl Call {
     pub(crate) async fn propose_once(&self, command: Bytes, route: Route) -> Result<AnyOutput> {
         let own_id = self.shared.identity()?.contact.id;
         let leader = *self.shared.leader.borrow();
-        let may_propose = match route {
-            Route::Forward => leader.is_some(),
-            Route::Redirect => leader == Some(own_id),
-        };
-        if !may_propose {
-            return Err(self.shared.not_leading());
+        match route {
+            Route::Forward if leader.is_none() => return Err(no_leader()),
+            Route::Redirect if leader != Some(own_id) => return Err(self.shared.not_leading()),
+            _ => {}
         }
 
         let len = command.len();
@@ -224,6 +223,18 @@ impl Call {
         }
     }
 
+    /// Runs `last_step` once the commands in progress have ended, or after an election timeout. New
+    /// commands wait until that step has ended.
+    pub(crate) async fn after_commands<T>(&self, last_step: impl Future<Output = T>) -> T {
+        // Each running command holds a part of this budget, so the whole budget is free once all
+        // have ended. New commands queue behind this reservation, even while it is incomplete.
+        let mut reserving = pin!(self.shared.budgets.commands.reserve_all());
+        let draining = Call::new(&self.shared, self.shared.options.election_timeout());
+        let _reservation = draining.wait("commands", &mut reserving).await;
+
+        last_step.await
+    }
+
     /// Fails after the stop or the deadline, when an attempt could only end as unknown.
     fn check_may_begin(&self) -> Result<()> {
         if self.shared.stopping.is_cancelled() {
@@ -235,5 +246,66 @@ impl Call {
             ));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rocks::{RaftMachineStorage, StoreOptions};
+
+    use super::*;
+    use crate::generated::peer::{MemberRow, MemberTable};
+    use crate::options::Options;
+    use crate::shared::Identity;
+
+    /// Returns a call to node 1, which has no thread. Node 2 is the other member.
+    fn call_without_thread() -> Call {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default()).unwrap();
+        let shared = Shared::new(Options::new("127.0.0.1:1"), &storage).unwrap();
+
+        let rows = [1, 2].map(|id| MemberRow {
+            id,
+            number: id,
+            address: format!("127.0.0.1:{id}"),
+            ..MemberRow::default()
+        });
+        shared.identity.get_or_init(|| Identity {
+            cluster: "blue".into(),
+            contact: Arc::new(rows[0].contact()),
+            instance: shared.instance.clone(),
+        });
+        shared.address_book.lock().set_table(Arc::new(MemberTable {
+            rows: rows.into(),
+            ..MemberTable::default()
+        }));
+
+        Call::new(&Arc::new(shared), TIMEOUT_MAX)
+    }
+
+    /// Regression: `propose` failed with `NotLeader` if the thread published a leader meanwhile.
+    #[tokio::test]
+    async fn only_a_redirect_names_a_leader_that_has_just_appeared() {
+        let call = call_without_thread();
+        call.shared.view.send_modify(|view| view.leader = Some(2));
+
+        for (route, kind) in [
+            (Route::Redirect, ErrorKind::NotLeader),
+            (Route::Forward, ErrorKind::Unavailable),
+        ] {
+            let error = call.propose_once("x".into(), route).await.unwrap_err();
+            assert_eq!(error.kind(), kind);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_command_begins_during_the_last_step_although_an_earlier_one_remains() {
+        let call = call_without_thread();
+        let commands = &call.shared.budgets.commands;
+        let _earlier = commands.reserve(1).await;
+
+        let last_step = async { commands.try_reserve(1) };
+
+        assert!(call.after_commands(last_step).await.is_none());
     }
 }

@@ -250,7 +250,8 @@ impl Call {
     /// Removes the member with this number from the cluster. If that is this node, it stops.
     pub(crate) async fn remove(&self, number: u64) -> Result<()> {
         if self.shared.status().number == Some(number) {
-            return self.remove_self(EditKind::Remove(number)).await;
+            let removal = self.remove_self(EditKind::Remove(number));
+            return self.after_commands(removal).await;
         }
 
         self.edit(EditKind::Remove(number)).await?;
@@ -265,7 +266,8 @@ impl Call {
     }
 
     pub(crate) async fn leave(&self) -> Result<()> {
-        self.remove_self(EditKind::Leave(Empty {})).await
+        let removal = self.remove_self(EditKind::Leave(Empty {}));
+        self.after_commands(removal).await
     }
 
     /// Removes this node from the cluster, and stops it.

@@ -116,6 +116,22 @@ async fn rolling_shutdowns_under_load_leave_no_outcome_unknown() {
     assert_eq!(count(cluster.node(1), "x").await, successes);
 }
 
+/// Regression: nearly all commands in progress on a follower that left ended as unknown.
+#[tokio::test(flavor = "multi_thread")]
+async fn leaving_node_lets_its_commands_end() {
+    let cluster = steady(3).formed().await;
+    let mut writers = Writers::default();
+    writers.add(cluster.node(2));
+    writers.add(cluster.node(3));
+    writers.wait_for_progress().await;
+
+    cluster.node(3).leave().await.unwrap();
+    cluster.node(2).remove(2).await.unwrap();
+
+    let successes = writers.join().await;
+    assert_eq!(count(cluster.node(1), "x").await, successes);
+}
+
 /// The clock of tokio stands still while the node's thread runs, so no back-off ends by itself.
 #[tokio::test(start_paused = true)]
 async fn new_leader_ends_the_back_off_of_a_waiting_command() {
