@@ -52,7 +52,7 @@ use std::fmt;
 use std::task::Waker;
 
 use raft::RawNode;
-use raft::eraftpb::{ConfChangeType, ConfState, Entry, MessageType};
+use raft::eraftpb::{ConfChangeType, ConfState, MessageType};
 
 use self::calls::fuse::{self, Fuse};
 use self::calls::requests::Requests;
@@ -67,6 +67,7 @@ use self::membership::election::Election;
 use self::membership::handover::{self, Departure};
 use self::membership::identity::Identity;
 use self::membership::roll_call::RollCall;
+use self::ready::backlog::{Backlog, Pace, Pause};
 use self::ready::writes::PendingWrites;
 use self::replication::disputes::Disputes;
 use self::replication::followers::Followers;
@@ -149,9 +150,10 @@ pub struct DurableNode<M: StateMachine> {
     roll_call: Option<RollCall>,
     /// The size of the largest command that fits in an envelope.
     command_bytes_max: u64,
-    /// The entries that are committed but not applied yet. Between two calls this is empty, unless
-    /// the [`Departure`] of a leader delays a configuration change.
-    unapplied_entries: Vec<Entry>,
+    backlog: Backlog,
+    /// Whether the caller's last pause has left entries in the backlog.
+    is_paused: bool,
+    pace: Pace,
     /// Refuses all calls after a failure or a panic (invariant 3).
     fuse: Fuse,
 }
@@ -171,6 +173,7 @@ impl<M: StateMachine> DurableNode<M> {
             node.stall.tick(&node.raw.raft);
             node.disputes.tick(node.raw.raft.election_timeout());
             node.departure.tick();
+            node.pace.tick(node.state.index(), node.is_paused);
             node.writes.tick(&node.raw.raft);
             node.comparison
                 .tick(&node.raw.raft, &node.state.applier.digests);
@@ -308,7 +311,8 @@ impl<M: StateMachine> DurableNode<M> {
         let keeps_voters = valid.voters == self.members().voters;
         if keeps_voters || valid.voters == [raft.id] {
             guards::propose_change(&mut self.raw, valid.change)?;
-            return Ok(self.requests.add_proposal(&self.raw.raft));
+            let command_bytes = 0;
+            return Ok(self.requests.add_proposal(&self.raw.raft, command_bytes));
         }
 
         let context = self.requests.unique_context();
@@ -450,10 +454,30 @@ impl<M: StateMachine> DurableNode<M> {
     /// node and all handles of its store, remove the cause, and [`restart`](Self::restart) it.
     pub fn handle_readies(
         &mut self,
+        send: impl FnMut(Envelope),
+    ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
+        self.handle_readies_until(send, || false)
+    }
+
+    /// Does the work of [`handle_readies`](Self::handle_readies), but applies no further command
+    /// once `should_pause` has returned `true`. Use it if a burst of commands can take longer than
+    /// a tick, so that heartbeats, reads and outcomes pass between them.
+    ///
+    /// The node calls `should_pause` after each command, so each call makes progress. A typical
+    /// function compares the time with a deadline a few milliseconds away. A pause leaves at most
+    /// 16 MiB of entries unapplied. While the node [is paused](Self::is_paused), pass it the waiting
+    /// inputs, and repeat this call without waiting for further ones. A leader refuses commands as
+    /// [`ErrorKind::Busy`] while it, or a majority, has more than half an election timeout of work.
+    ///
+    /// # Errors
+    /// As `handle_readies`.
+    pub fn handle_readies_until(
+        &mut self,
         mut send: impl FnMut(Envelope),
+        mut should_pause: impl FnMut() -> bool,
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
         let result = self.guarded(|node| {
-            node.handle_pending_work(&mut send)
+            node.handle_pending_work(&mut send, &mut Pause::new(&mut should_pause))
                 .map_err(fuse::into_fatal)
         });
 
@@ -472,6 +496,19 @@ impl<M: StateMachine> DurableNode<M> {
                 .count_outcome(metrics::outcome_label(outcome));
         }
         Ok(ended)
+    }
+
+    /// Returns whether the last [pause](Self::handle_readies_until) has left committed entries
+    /// unapplied.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Deletes all applied entries, so that a member that lacks one needs a snapshot. For tests.
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn compact_all(&mut self) -> Result<()> {
+        self.guarded(|node| node.state.compact_all().map_err(fuse::into_fatal))
     }
 
     /// Returns the state machine. It can lag behind the group; see [`read`](Self::read). After its

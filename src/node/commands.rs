@@ -24,8 +24,9 @@ impl<M: StateMachine> DurableNode<M> {
 
         guards::check_is_leader(&self.raw.raft)?;
         let command = self.checked_by_machine(command)?;
+        let bytes = command.len() as u64;
         self.append(command, None)?;
-        Ok(self.requests.add_proposal(&self.raw.raft))
+        Ok(self.requests.add_proposal(&self.raw.raft, bytes))
     }
 
     /// Queues a command for the leader, unless this node knows that it would not get the entry.
@@ -129,6 +130,12 @@ impl<M: StateMachine> DurableNode<M> {
         check_entry_size("command", command.len() as u64, self.command_bytes_max)
     }
 
+    /// Returns whether the machine needs more than half an election timeout for the node's log.
+    pub(super) fn is_overloaded(&self) -> bool {
+        let last_index = self.raw.raft.raft_log.last_index();
+        self.is_paused && self.pace.is_far_from(last_index, self.state.index())
+    }
+
     /// Appends an entry to this leader's log, unless the group lacks the disk space or the capacity.
     fn append(&mut self, data: Vec<u8>, tag: Option<Tag>) -> Result<()> {
         let raft = &self.raw.raft;
@@ -136,6 +143,10 @@ impl<M: StateMachine> DurableNode<M> {
         self.space
             .admit_proposal(raft, &mut self.state, data.len() as u64)?;
         self.requests.check_load()?;
+        if self.is_overloaded() {
+            return Err(Error::busy("its state machine has many commands to apply"));
+        }
+        self.followers.check_load(raft)?;
         self.departure.check_not_begun()?;
 
         let context = tag.map(Tag::encode).unwrap_or_default();

@@ -3,7 +3,7 @@
 //! A *plain* `RawNode` is a member that runs raft-rs without a `DurableNode`.
 //!
 //! ```text
-//! | version: 1 | is plain: 1 | free space: 1 | applied index: 8 |
+//! | version: 1 | flags: 1 | free space: 1 | applied index: 8 |
 //! | cluster: 8 | origin: 4 | group: 8 |
 //! | only with checkpoints: tag: 1, count: 1, and for each: index: 8, sum: 8 |
 //! | step of a transfer, or 0: 1 | only in a transfer: reference: 28, offset: 8, length: 8 |
@@ -29,6 +29,9 @@ use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
 const VERSION: u8 = 2;
+/// The flags of a [`Report`].
+const PLAIN_FLAG: u8 = 1;
+const OVERLOADED_FLAG: u8 = 2;
 /// Takes the place of the [`TransferStep`] in an envelope that belongs to no transfer.
 const NO_TRANSFER_TAG: u8 = 0;
 /// Announces checkpoints. It differs from each [`TransferStep`], which would otherwise be next.
@@ -58,6 +61,8 @@ pub(super) enum SpaceFor {
 pub(super) struct Report {
     /// Whether the node is a plain `RawNode`, whose space, applied index and group are unknown.
     pub is_plain_raw_node: bool,
+    /// Whether its machine has more than half an election timeout of work.
+    pub is_overloaded: bool,
     pub space: SpaceFor,
     /// An index that the node has applied. It may have applied further entries since.
     pub applied_index: u64,
@@ -65,12 +70,20 @@ pub(super) struct Report {
 
 impl Report {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend([u8::from(self.is_plain_raw_node), self.space as u8]);
+        let mut flags = 0;
+        if self.is_plain_raw_node {
+            flags |= PLAIN_FLAG;
+        }
+        if self.is_overloaded {
+            flags |= OVERLOADED_FLAG;
+        }
+
+        out.extend([flags, self.space as u8]);
         out.extend(self.applied_index.to_be_bytes());
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self> {
-        let is_plain_raw_node = take(input)? != [0];
+        let [flags] = take(input)?;
         let space = match take(input)? {
             [0] => SpaceFor::Votes,
             [1] => SpaceFor::Entries,
@@ -80,7 +93,8 @@ impl Report {
         let applied_index = u64::from_be_bytes(take(input)?);
 
         Ok(Report {
-            is_plain_raw_node,
+            is_plain_raw_node: flags & PLAIN_FLAG != 0,
+            is_overloaded: flags & OVERLOADED_FLAG != 0,
             space,
             applied_index,
         })

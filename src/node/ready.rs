@@ -6,7 +6,8 @@
 //!    reports in each message.
 //! 2. It acknowledges the writes that have ended, and handles Readies until raft-rs has none.
 //!    `prepare_ready` passes the postponed work to raft-rs, and `handle_ready` writes, sends and
-//!    applies the result. Forwarded commands and their refusals leave last.
+//!    applies the result. After the caller's pause, entries wait in the [`backlog`] instead.
+//!    Forwarded commands and their refusals leave last.
 //! 3. It continues the transfers of snapshots, ends the finished handovers, and creates a snapshot
 //!    or compacts the log if necessary.
 //!
@@ -32,11 +33,15 @@
 //! - **Forwarded commands and their refusals leave**, because they need only a term.
 //! - **`MsgTimeoutNow` leaves**, because its receiver has acknowledged the whole log.
 
+pub(super) mod backlog;
 pub(super) mod writes;
+
+use std::ops::ControlFlow;
 
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Raft, Ready};
 
+use self::backlog::{Backlog, Pause};
 use self::writes::DeferredReady;
 use super::DurableNode;
 use super::calls::requests::Outcome;
@@ -58,6 +63,7 @@ impl<M: StateMachine> DurableNode<M> {
     pub(super) fn handle_pending_work(
         &mut self,
         transport: &mut impl FnMut(Envelope),
+        pause: &mut Pause,
     ) -> Result<()> {
         // Phase 1: store the snapshot of a finished job, and measure the disk space.
         self.state.collect_job()?;
@@ -68,6 +74,7 @@ impl<M: StateMachine> DurableNode<M> {
         let cluster = self.identity.cluster_id(group);
         let sender = Report {
             is_plain_raw_node: false,
+            is_overloaded: self.is_overloaded(),
             space: self.space.free(),
             applied_index: self.state.index(),
         };
@@ -89,7 +96,7 @@ impl<M: StateMachine> DurableNode<M> {
         // Phase 2: handle the Readies, but keep their snapshots back for phase 3.
         let entry_bytes_max = self.command_bytes_max + Tag::LEN;
         let mut snapshots = Vec::new();
-        self.drain_readies(&mut |mut message| {
+        self.drain_readies(pause, &mut |mut message| {
             match message.get_msg_type() {
                 MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
                 // The message has only a reference to the data, which is useless to its receiver.
@@ -101,6 +108,7 @@ impl<M: StateMachine> DurableNode<M> {
             }
             transport(wrap(message, None));
         })?;
+        self.is_paused = pause.has_begun() && !self.backlog.entries().is_empty();
 
         // These messages name a term, which is durable only after the Readies.
         let forwards = self.proposer.take_forwards();
@@ -143,15 +151,19 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Acknowledges the background writes that have become durable, and then handles Readies until
     /// raft-rs has no more.
-    pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
+    pub(super) fn drain_readies(
+        &mut self,
+        pause: &mut Pause,
+        send: &mut impl FnMut(Message),
+    ) -> Result<()> {
         self.writes.acknowledge_durable(&mut self.raw, send)?;
 
-        // Try to apply entries even if there is no Ready. A departing leader delays a committed
-        // change, and an acknowledgement or a tick can end that delay without causing a Ready.
-        while self.prepare_ready() || self.apply_committed()? {
+        // Try to apply entries even if there is no Ready, because a pause or a departing leader may
+        // have left some.
+        while self.prepare_ready() || self.apply_committed(pause)? {
             self.followers.review_messages(&mut self.raw.raft);
             let ready = self.raw.ready();
-            self.handle_ready(ready, send)?;
+            self.handle_ready(ready, pause, send)?;
         }
         Ok(())
     }
@@ -211,7 +223,12 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Handles one Ready. Raft's safety depends on the order of these steps.
-    fn handle_ready(&mut self, mut ready: Ready, send: &mut impl FnMut(Message)) -> Result<()> {
+    fn handle_ready(
+        &mut self,
+        mut ready: Ready,
+        pause: &mut Pause,
+        send: &mut impl FnMut(Message),
+    ) -> Result<()> {
         // 1. A leader sends its entries before it writes them, so that all nodes sync at the same
         //    time. But a sole voter becomes the leader before its term is durable, and its messages
         //    then have to wait for step 5.
@@ -234,8 +251,7 @@ impl<M: StateMachine> DurableNode<M> {
         let has_snapshot = !ready.snapshot().is_empty();
         let mut messages = ready.take_persisted_messages();
         messages.extend(ready.take_messages());
-        self.unapplied_entries
-            .extend(ready.take_committed_entries());
+        self.backlog.extend(ready.take_committed_entries());
         self.requests.confirm_reads(ready.read_states());
         self.raw.advance_append_async(ready);
 
@@ -257,7 +273,7 @@ impl<M: StateMachine> DurableNode<M> {
 
         // 6. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
         //    raft-rs returns only committed entries that are durable on this node.
-        self.apply_committed()?;
+        self.apply_committed(pause)?;
         self.raw.advance_apply_to(self.state.index());
         Ok(())
     }
@@ -319,21 +335,27 @@ impl<M: StateMachine> DurableNode<M> {
         let snapshot_term = self.state.storage.term_at(self.state.index())?;
         self.proposer.skip_through(snapshot_term);
 
-        // The snapshot includes the entries that a departure has delayed.
-        self.unapplied_entries.clear();
+        // The snapshot includes the entries that a pause or a departure has delayed.
+        self.backlog = Backlog::default();
         self.departure = Departure::default();
         Ok(())
     }
 
-    /// Applies the committed entries and ends their requests, but stops before a change that the
-    /// [`Departure`] delays. Returns whether it has applied any entry.
-    fn apply_committed(&mut self) -> Result<bool> {
-        let mut entries = std::mem::take(&mut self.unapplied_entries);
-        let mut applied_count = 0;
+    /// Applies the committed entries and ends their requests. Stops at the caller's pause, and
+    /// before a change that the [`Departure`] delays. Returns whether it has applied any entry.
+    fn apply_committed(&mut self, pause: &mut Pause) -> Result<bool> {
+        let mut backlog = std::mem::take(&mut self.backlog);
+        let required_index = backlog.required_index();
+        let former_index = self.state.index();
 
         // Consecutive commands share one write, and each configuration change has its own.
+        let entries = backlog.entries();
         for run in entries.chunk_by(|a, b| !is_conf_change(a) && !is_conf_change(b)) {
             let Some(last) = run.last() else { break };
+            if pause.has_begun() && self.state.index() >= required_index {
+                break;
+            }
+
             if is_conf_change(last) {
                 if self
                     .departure
@@ -343,22 +365,36 @@ impl<M: StateMachine> DurableNode<M> {
                 }
                 self.apply_change(last)?;
             }
-
-            self.state.apply(run, |entry, output| {
-                if self.proposer.has_sent(entry) {
-                    self.proposer.end_command(entry, output);
-                } else {
-                    self.requests.end_command(entry, output);
-                }
-            })?;
-            self.proposer.drop_before(run);
-            self.requests.drop_through(last);
-            applied_count += run.len();
+            self.apply_run(run, pause, required_index)?;
         }
 
-        entries.drain(..applied_count);
-        self.unapplied_entries = entries;
-        Ok(applied_count > 0)
+        backlog.remove_through(self.state.index());
+        self.backlog = backlog;
+        Ok(self.state.index() > former_index)
+    }
+
+    /// Passes entries to the machine, and ends their requests. Stops early only if the pause has
+    /// begun, and the machine has reached `required_index`.
+    fn apply_run(&mut self, run: &[Entry], pause: &mut Pause, required_index: u64) -> Result<()> {
+        let applied = self.state.apply(run, |entry, output| {
+            if self.proposer.has_sent(entry) {
+                self.proposer.end_command(entry, output);
+            } else {
+                self.requests.end_command(entry, output);
+            }
+
+            pause.poll();
+            if pause.has_begun() && entry.index >= required_index {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        })?;
+
+        self.proposer.drop_before(applied);
+        if let Some(last) = applied.last() {
+            self.requests.drop_through(last);
+        }
+        Ok(())
     }
 
     /// Applies a committed configuration change to raft-rs and to the node's own records, and syncs

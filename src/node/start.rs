@@ -36,6 +36,7 @@ use super::membership::election::Election;
 use super::membership::handover::Departure;
 use super::membership::identity::Identity;
 use super::options::{NodeConfig, invalid_config};
+use super::ready::backlog::{Backlog, Pace, Pause};
 use super::ready::writes::PendingWrites;
 use super::replication::disputes::Disputes;
 use super::replication::followers::Followers;
@@ -252,7 +253,9 @@ impl<M: StateMachine> DurableNode<M> {
             departure: Departure::default(),
             roll_call: None,
             command_bytes_max: config.command_bytes_max(),
-            unapplied_entries: Vec::new(),
+            backlog: Backlog::default(),
+            is_paused: false,
+            pace: Pace::new(raft_config.election_tick),
             fuse: Fuse::default(),
         };
 
@@ -262,7 +265,7 @@ impl<M: StateMachine> DurableNode<M> {
         //
         // `drop` stands in for the transport. The node has had no input yet, so it has no messages
         // to send.
-        node.drain_readies(&mut drop)?;
+        node.drain_readies(&mut Pause::new(&mut || false), &mut drop)?;
         Ok(node)
     }
 }

@@ -11,6 +11,7 @@
 //! [`SnapshotBackoff`]), and meanwhile deletes only the entries up to the applied index that is
 //! already stored.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -152,23 +153,26 @@ impl<M: StateMachine> AppliedState<M> {
         }
     }
 
-    /// Applies the next entries. Only the last one may be a configuration change, and the caller
-    /// must have updated `members` for it.
-    pub(super) fn apply(
+    /// Applies the next entries until `on_output` breaks, and returns those that it has applied.
+    /// Only the last one may be a configuration change. The caller must then have updated `members`
+    /// for it, and must not break.
+    pub(super) fn apply<'a>(
         &mut self,
-        entries: &[Entry],
-        on_output: impl FnMut(&Entry, M::Output),
-    ) -> Result<()> {
+        entries: &'a [Entry],
+        on_output: impl FnMut(&Entry, M::Output) -> ControlFlow<()>,
+    ) -> Result<&'a [Entry]> {
         self.applier
             .apply(&self.storage, entries, &self.members, on_output)?;
 
-        for entry in entries {
+        let count = entries.partition_point(|entry| entry.index <= self.applier.index);
+        let (applied, _) = entries.split_at(count);
+        for entry in applied {
             let bytes = entries_len(std::slice::from_ref(entry)) as u64;
             self.retention.add(entry.index + 1, bytes);
             self.bytes_since_compaction += bytes;
             self.index = entry.index;
         }
-        Ok(())
+        Ok(applied)
     }
 
     /// Replaces the machine's state, the members and the applied index by those of a received
@@ -479,6 +483,17 @@ impl<M: StateMachine> AppliedState<M> {
                 Ok(())
             }
         }
+    }
+
+    /// Deletes all applied entries, whether a follower needs them or not.
+    #[cfg(feature = "internal")]
+    pub(super) fn compact_all(&mut self) -> Result<()> {
+        // An earlier job would prevent a snapshot at the current index.
+        self.wait_for_job()?;
+        self.compact(self.index + 1)?;
+
+        self.wait_for_job()?;
+        self.delete_entries(self.index + 1)
     }
 
     /// Deletes the entries before the index `first`.

@@ -39,6 +39,7 @@ mod machines;
 mod membership_data;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod pauses;
 mod plain_loops;
 mod proposals;
 mod random;

@@ -4,7 +4,9 @@ use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse};
 use raft_rocks::node::Outcome;
 
 use crate::harness::counters::Place;
-use crate::harness::{Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, Node};
+use crate::harness::{
+    Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, Node, REQUEST_TIMEOUT_TICKS, command,
+};
 
 /// The outcome of the first command: its index, and the new value of its counter.
 const FIRST_APPLIED: Outcome<(u64, u64)> = Outcome::Applied((FIRST_PROPOSAL_INDEX, 1));
@@ -94,4 +96,23 @@ fn expired_proposal_is_applied_without_a_second_outcome() {
     cluster.lose(|_| false);
     cluster.wait_until(|cluster| cluster.count(1) == 1);
     assert_eq!(cluster.outcome(request), None);
+}
+
+/// Regression: a command ended as unknown while it was still crossing a slow link.
+#[test]
+fn large_command_gets_more_time_than_a_small_one() {
+    for proposer in [1, 2] {
+        let mut cluster = Cluster::new(3, Place::Memory);
+        cluster.lose_kind(MsgAppend);
+        let large = cluster.node(proposer).propose(command(1 << 20)).unwrap();
+        let later = cluster.node(proposer).propose(command(16)).unwrap();
+
+        cluster.tick(&[1, 2, 3], REQUEST_TIMEOUT_TICKS + 4 * ELECTION_TICKS - 1);
+        assert_eq!(cluster.outcome(large), None);
+        assert_eq!(cluster.outcome(later), None);
+
+        cluster.tick(&[1, 2, 3], 1);
+        assert_eq!(cluster.outcome(large), Some(Outcome::Unknown));
+        assert_eq!(cluster.outcome(later), Some(Outcome::Unknown));
+    }
 }

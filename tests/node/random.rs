@@ -11,6 +11,8 @@
 //! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
 //! that wait for them.
 //!
+//! In each fourth run, the nodes pause after each command, and so have a backlog between their calls.
+//!
 //! Many configuration changes of `DurableNode`s have membership data.
 //!
 //! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a
@@ -54,8 +56,8 @@ const CLOCK: u64 = 1_800_000_000_000_000;
 /// The time that the group gets to recover after the faults. It must exceed the longest pause
 /// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds of `make test`. One of them has rows.
-const BRIEF_ROUND: [u64; 3] = [1, 30, 2146];
+/// The seeds of `make test`. One of them has rows, and one has pauses.
+const BRIEF_ROUND: [u64; 4] = [1, 7, 30, 2146];
 /// The seeds of `make check`. Three of them have rows, and one has the default sizes.
 const THOROUGH_ROUND: [u64; 12] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058];
 const NODES_MAX: u64 = 6;
@@ -87,6 +89,8 @@ fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
     if seed.is_multiple_of(3) {
         setup.place = Place::Rows;
     }
+
+    setup.pauses = seed % 4 == 3;
 
     // Only one seed in 50 has the default sizes, because they make each open several times slower.
     if seed % 50 == 49 {

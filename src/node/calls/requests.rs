@@ -22,7 +22,15 @@ use crate::error::{Error, Result};
 use crate::node::forwarding::messages::Refusal;
 
 /// The time after which a request ends without a result, in election timeouts.
-pub(in crate::node) const TIMEOUT_ELECTIONS: u64 = 4;
+const TIMEOUT_ELECTIONS: u64 = 4;
+/// A command gets a further election timeout for each such size. With the default of 2 s, that
+/// suffices for a link of 1 Mbit/s.
+const BYTES_PER_ELECTION: u64 = 256 << 10;
+
+/// Returns the ticks after which a request with a command of `bytes` ends without a result.
+pub(in crate::node) fn timeout_ticks(election_ticks: u64, bytes: u64) -> u64 {
+    election_ticks.saturating_mul(TIMEOUT_ELECTIONS + bytes / BYTES_PER_ELECTION)
+}
 
 /// Identifies a request to a [`DurableNode`](crate::node::DurableNode). Other nodes and other
 /// starts of this node return different ids.
@@ -38,6 +46,7 @@ pub struct RequestId {
 /// Each request has one outcome, at the latest after four times
 /// [`election_tick`](raft::Config::election_tick) ticks. For a proposal, this time begins again
 /// whenever an earlier proposal succeeds, so a slow group still finishes the work that it accepts.
+/// A command gets a further election timeout for each 256 KiB, and later ones wait for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome<T> {
@@ -69,10 +78,24 @@ struct PendingProposal {
     /// `None` for the commands of another member, which count only in `check_load`.
     id: Option<RequestId>,
     start_tick: u64,
+    command_bytes: u64,
     term: u64,
     index: u64,
     /// The ticks for which the entry has waited for this node's disk.
     disk_ticks: u64,
+}
+
+impl PendingProposal {
+    fn of_last_entry<S: Storage>(id: Option<RequestId>, start_tick: u64, raft: &Raft<S>) -> Self {
+        PendingProposal {
+            id,
+            start_tick,
+            command_bytes: 0,
+            term: raft.term,
+            index: raft.raft_log.last_index(),
+            disk_ticks: 0,
+        }
+    }
 }
 
 struct PendingRead {
@@ -158,30 +181,23 @@ impl<T> Requests<T> {
     }
 
     /// Registers a request for the entry that this leader has just appended to its log.
-    pub(in crate::node) fn add_proposal<S: Storage>(&mut self, raft: &Raft<S>) -> RequestId {
+    pub(in crate::node) fn add_proposal<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        command_bytes: u64,
+    ) -> RequestId {
         let id = self.new_id();
-        self.push_proposal(Some(id), self.ticks, raft);
+        self.proposals.push_back(PendingProposal {
+            command_bytes,
+            ..PendingProposal::of_last_entry(Some(id), self.ticks, raft)
+        });
         id
     }
 
     /// Lets the forwarded commands that this leader has just appended count towards its load.
     pub(in crate::node) fn add_forwarded<S: Storage>(&mut self, raft: &Raft<S>) {
-        self.push_proposal(None, self.ticks, raft);
-    }
-
-    fn push_proposal<S: Storage>(
-        &mut self,
-        id: Option<RequestId>,
-        start_tick: u64,
-        raft: &Raft<S>,
-    ) {
-        self.proposals.push_back(PendingProposal {
-            id,
-            start_tick,
-            term: raft.term,
-            index: raft.raft_log.last_index(),
-            disk_ticks: 0,
-        });
+        let proposal = PendingProposal::of_last_entry(None, self.ticks, raft);
+        self.proposals.push_back(proposal);
     }
 
     /// Registers a request that waits for `propose_held_change` or `drop_held_change`.
@@ -194,7 +210,8 @@ impl<T> Requests<T> {
     /// Lets the held change wait for the entry that this leader has just appended to its log.
     pub(in crate::node) fn propose_held_change<S: Storage>(&mut self, raft: &Raft<S>) {
         if let Some(request) = self.held_change.take() {
-            self.push_proposal(Some(request.id), request.start_tick, raft);
+            let change = PendingProposal::of_last_entry(Some(request.id), request.start_tick, raft);
+            self.proposals.push_back(change);
         }
     }
 
@@ -232,7 +249,7 @@ impl<T> Requests<T> {
         let waited_ticks = self.ticks - oldest.start_tick;
         if waited_ticks > self.election_ticks / 2 + sync_ticks {
             return Err(Error::busy(
-                "its oldest proposal still waits for the followers",
+                "its oldest proposal still waits for the followers or the state machine",
             ));
         }
         Ok(())
@@ -256,31 +273,38 @@ impl<T> Requests<T> {
 
     /// Ends the requests that have timed out.
     fn expire_requests(&mut self) {
-        let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
+        // The timeout of a proposal or a change begins again whenever a proposal succeeds.
+        while let Some(oldest) = self.proposals.front() {
+            let waited_ticks = self.ticks - oldest.start_tick.max(self.last_success_tick);
+            if waited_ticks < timeout_ticks(self.election_ticks, oldest.command_bytes) {
+                break;
+            }
+
+            if let Some(id) = oldest.id {
+                self.ended.push((id, Outcome::Unknown));
+            }
+            self.proposals.pop_front();
+        }
 
         // Ends a request if the timeout has passed since `since_tick`, and returns whether it has.
-        let mut expire = |id: Option<RequestId>, since_tick: u64, outcome| {
+        let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
+        let mut expire = |id: RequestId, since_tick: u64, outcome| {
             let has_expired = self.ticks - since_tick >= timeout;
-            if has_expired && let Some(id) = id {
+            if has_expired {
                 self.ended.push((id, outcome));
             }
             has_expired
         };
 
-        // The timeout of a proposal or a change begins again whenever a proposal succeeds.
-        self.proposals.retain(|proposal| {
-            let since_tick = proposal.start_tick.max(self.last_success_tick);
-            !expire(proposal.id, since_tick, Outcome::Unknown)
-        });
         self.change.take_if(|change| {
             let since_tick = change.start_tick.max(self.last_success_tick);
-            expire(Some(change.id), since_tick, Outcome::Unknown)
+            expire(change.id, since_tick, Outcome::Unknown)
         });
 
         self.handovers
-            .retain(|handover| !expire(Some(handover.id), handover.start_tick, Outcome::Unknown));
+            .retain(|handover| !expire(handover.id, handover.start_tick, Outcome::Unknown));
         self.reads.retain(|PendingRead { request, .. }| {
-            !expire(Some(request.id), request.start_tick, Outcome::Dropped)
+            !expire(request.id, request.start_tick, Outcome::Dropped)
         });
     }
 

@@ -7,7 +7,7 @@ use raft::{INVALID_ID, Raft, StateRole, Storage};
 
 use super::messages::{self, Refusal, Route, Start, Tag};
 use crate::error::{Error, Reason, Result};
-use crate::node::calls::requests::{Outcome, RequestId, TIMEOUT_ELECTIONS};
+use crate::node::calls::requests::{Outcome, RequestId, timeout_ticks};
 
 /// The bytes with which a command counts in addition to its data, so that tiny ones are bounded too.
 const COMMAND_OVERHEAD_BYTES: u64 = 80;
@@ -142,9 +142,10 @@ impl<T> Proposer<T> {
         self.ticks += 1;
 
         // As on a leader, the timeout begins again whenever a command succeeds.
-        let timeout = (raft.election_timeout() as u64).saturating_mul(TIMEOUT_ELECTIONS);
+        let election_ticks = raft.election_timeout() as u64;
         while let Some(oldest) = self.pending.front()
-            && self.ticks - oldest.start_tick.max(self.last_success_tick) >= timeout
+            && self.ticks - oldest.start_tick.max(self.last_success_tick)
+                >= timeout_ticks(election_ticks, oldest.bytes)
         {
             self.end_oldest(Outcome::Unknown);
         }

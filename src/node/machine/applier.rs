@@ -13,6 +13,8 @@
 //! A forced cluster *jumps* to a higher index with the same state. External data records that index
 //! only with a later command or sync, so the store notes the jump in [`JUMP_RECORD`].
 
+use std::ops::ControlFlow;
+
 use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 
 use super::context::{Context, WriteMode};
@@ -200,8 +202,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Applies the commands among `entries` that the data lacks, and passes each output to
-    /// `on_output`. If the data is in the store, also records the digests of the changes, and
-    /// writes the changes together with the applied index and `members`.
+    /// `on_output`, until that breaks. If the data is in the store, also records the digests of the
+    /// changes, and writes the changes together with the applied index and `members`.
     ///
     /// Only the last entry may be a configuration change. `members` is the configuration after it.
     pub(in crate::node) fn apply(
@@ -209,7 +211,7 @@ impl<M: StateMachine> Applier<M> {
         storage: &RaftMachineStorage,
         entries: &[Entry],
         members: &ConfState,
-        mut on_output: impl FnMut(&Entry, M::Output),
+        mut on_output: impl FnMut(&Entry, M::Output) -> ControlFlow<()>,
     ) -> Result<()> {
         let storage = writing_handle(self.families.as_ref(), storage);
         let Some(last) = entries.last() else {
@@ -224,28 +226,36 @@ impl<M: StateMachine> Applier<M> {
 
         let mode = self.write_mode(WriteMode::ByCommand);
         let mut context = Context::new(storage, &reader, mode, self.index);
-        for entry in entries {
+        let mut reached_index = self.index;
+
+        for entry in entries.iter().filter(|entry| entry.index > self.index) {
             // Each leader begins its term with an empty entry, which is not a command.
             let is_command = !is_conf_change(entry) && !entry.data.is_empty();
-            if is_command && entry.index > self.index {
+            let mut next = ControlFlow::Continue(());
+            if is_command {
                 context.advance(entry.index)?;
                 let output = machine::apply(&mut self.machine, &entry.data, &mut context)?;
-                on_output(entry, output);
+                next = on_output(entry, output);
             }
 
-            if self.is_in_store() && entry.index > self.index {
+            if self.is_in_store() {
                 let digest = if is_command { context.digest() } else { 0 };
                 self.digests.add(entry.index, digest);
+            }
+
+            reached_index = entry.index;
+            if next.is_break() {
+                break;
             }
         }
 
         if self.is_in_store() {
             let batch = storage
                 .batch()
-                .set_applied_and_conf_state(last.index, members);
+                .set_applied_and_conf_state(reached_index, members);
             context.finish(batch)?;
         }
-        self.index = last.index;
+        self.index = reached_index;
         Ok(())
     }
 

@@ -164,8 +164,11 @@ impl Election {
             return;
         }
 
-        let may_tick = raft.state == StateRole::Leader || guards::may_campaign(raft);
-        if !may_tick {
+        if raft.state != StateRole::Leader && !guards::may_campaign(raft) {
+            // A slow machine must not keep the node from voting after its leader has fallen silent.
+            if raft.raft_log.persisted >= raft.raft_log.last_index() {
+                tick_without_campaign(raft);
+            }
             return;
         }
 

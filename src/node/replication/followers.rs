@@ -545,20 +545,38 @@ impl Followers {
             return Ok(());
         }
 
-        let mut full_nodes = Vec::new();
-        let mut writable_nodes = vec![raft.id];
-        for (id, follower) in &self.by_id {
-            if follower.is_full() {
-                full_nodes.push(*id);
-            } else if self.is_live(raft, *id) {
-                writable_nodes.push(*id);
-            }
-        }
-
-        if raft.prs().has_quorum(&writable_nodes.into_iter().collect()) {
+        if self.has_quorum_without(raft, Follower::is_full) {
             return Ok(());
         }
-        Err(Error(Reason::FollowersFull { nodes: full_nodes }))
+
+        let full_followers = self.by_id.iter().filter(|(_, follower)| follower.is_full());
+        let nodes = full_followers.map(|(id, _)| *id).collect();
+        Err(Error(Reason::FollowersFull { nodes }))
+    }
+
+    /// Refuses a command if the [overloaded](crate::node::ready::backlog) followers leave no
+    /// majority of live voters.
+    pub(in crate::node) fn check_load<S: Storage>(&self, raft: &Raft<S>) -> Result<()> {
+        let is_overloaded = |follower: &Follower| follower.report.is_overloaded;
+        if self.by_id.values().any(is_overloaded) && !self.has_quorum_without(raft, is_overloaded) {
+            return Err(Error::busy("its followers have many commands to apply"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this leader and its live followers are a majority without the excluded ones.
+    fn has_quorum_without<S: Storage>(
+        &self,
+        raft: &Raft<S>,
+        is_excluded: impl Fn(&Follower) -> bool,
+    ) -> bool {
+        let mut nodes = vec![raft.id];
+        for (id, follower) in &self.by_id {
+            if !is_excluded(follower) && self.is_live(raft, *id) {
+                nodes.push(*id);
+            }
+        }
+        raft.prs().has_quorum(&nodes.into_iter().collect())
     }
 
     /// Returns the lowest index that a follower still needs from the log. A compaction beyond it

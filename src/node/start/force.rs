@@ -8,6 +8,8 @@
 //! after a failure at any point. The store can also restart in the former cluster, unless a command
 //! of step 2 has reached the machine's durable data; see [`Identity::first_uncommitted_index`].
 
+use std::ops::ControlFlow;
+
 use raft::eraftpb::{ConfState, SnapshotMetadata};
 
 use super::checks::{check_forced_start, new_identity};
@@ -129,7 +131,7 @@ fn apply_uncommitted<M: StateMachine>(state: &mut AppliedState<M>) -> Result<()>
         let indexes = state.index() + 1..end;
         let entries = state.storage.read_entries(indexes, APPLY_BYTES_MAX)?;
         for run in entries.split_inclusive(is_conf_change) {
-            state.apply(run, |_, _| {})?;
+            state.apply(run, |_, _| ControlFlow::Continue(()))?;
         }
     }
     Ok(())

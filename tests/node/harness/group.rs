@@ -25,6 +25,8 @@ pub struct Group<M: StateMachine> {
     /// The members whose incoming messages pass through `network`.
     pub distant: Vec<u64>,
     pub network: Network,
+    /// The members that apply only one command in each exchange.
+    pub pausing: Vec<u64>,
     pub options: StoreOptions,
     pub config: NodeConfig,
     /// The directories of the stores that are not in `root`.
@@ -42,6 +44,7 @@ impl<M: StateMachine> Group<M> {
             snapshot_bytes: 0,
             distant: Vec::new(),
             network: Network::default(),
+            pausing: Vec::new(),
             options: small_files().with_column_families(families.to_vec()),
             config: NodeConfig::new(CLUSTER, 1),
             dirs: BTreeMap::new(),
@@ -129,9 +132,11 @@ impl<M: StateMachine> Group<M> {
         let mut sent = Vec::new();
         let mut has_synced = false;
         for (id, node) in &mut self.nodes {
+            let send = |envelope| sent.push(envelope);
+            let should_pause = || self.pausing.contains(id);
             let result = node
                 .wait_for_snapshot()
-                .and_then(|()| node.handle_readies(|envelope| sent.push(envelope)));
+                .and_then(|()| node.handle_readies_until(send, should_pause));
             match result {
                 Ok(outcomes) => self.outcomes.extend(outcomes),
                 Err(error) => _ = self.errors.entry(*id).or_insert(error),

@@ -379,7 +379,7 @@ impl Member {
             shared.network.borrow_mut().send(self.id, envelope);
         };
 
-        let handle = || running.handle_readies(probe, writes, &self.setup.config, send);
+        let handle = || running.handle_readies(probe, writes, &self.setup, send);
         match probe.stoppable(&mut self.stops_after, handle) {
             Some(Ok(ended)) => {
                 let Some(history) = &shared.history else {

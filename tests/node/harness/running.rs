@@ -5,7 +5,7 @@ use std::sync::mpsc::Receiver;
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use raft::{RawNode, StateRole};
-use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, Status};
+use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId, Status};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::DEADLINE;
 
@@ -13,6 +13,7 @@ use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::{Request, membership_value};
 use super::probe::Probe;
+use super::setup::Setup;
 use crate::common::deadline::LoopDeadline;
 
 type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
@@ -197,16 +198,20 @@ impl Running {
         &mut self,
         probe: &Probe,
         writes: usize,
-        config: &NodeConfig,
+        setup: &Setup,
         send: impl Fn(Envelope),
     ) -> Result<Ended> {
+        let config = &setup.config;
         match self {
-            Durable(node, requests) => Ok(node.handle_readies(|envelope| {
-                if envelope.is_forward() {
-                    notice_tags(requests, envelope.message());
-                }
-                send(envelope);
-            })?),
+            Durable(node, requests) => {
+                let send = |envelope: Envelope| {
+                    if envelope.is_forward() {
+                        notice_tags(requests, envelope.message());
+                    }
+                    send(envelope);
+                };
+                Ok(node.handle_readies_until(send, || setup.pauses)?)
+            }
             Plain(node, channel, ended) => {
                 let send = |message| send(Envelope::from_plain(&config.cluster, message).unwrap());
                 for written in ended.drain(..writes.min(ended.len())) {

@@ -48,6 +48,8 @@ pub struct Setup {
     pub can_freeze: bool,
     /// Whether the nodes have wakers. Their stores then sync commands only when the harness asks.
     pub has_waker: bool,
+    /// Whether the nodes pause after each command.
+    pub pauses: bool,
 }
 
 impl Setup {
@@ -59,6 +61,7 @@ impl Setup {
             ballast: |_| 0,
             can_freeze: false,
             has_waker: has_waker(),
+            pauses: false,
         }
     }
 
@@ -89,6 +92,7 @@ impl Setup {
             ballast,
             can_freeze: false,
             has_waker: has_waker(),
+            pauses: false,
         }
     }
 }
