@@ -100,6 +100,40 @@ impl RaftStore {
         })
     }
 
+    /// Creates a [backup](Self::backup) in `dir` from the files of one on another machine.
+    ///
+    /// `receive` gets an empty temporary directory, and writes all files there under their relative
+    /// paths. This call then syncs and verifies them. Only a complete backup becomes `dir`, which
+    /// must be missing or empty.
+    ///
+    /// # Errors
+    /// No backup was made, and the received files are deleted:
+    /// - The error of `receive`.
+    /// - [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Locked`]: another copy to it
+    ///   is running. `receive` was not called after these two.
+    /// - [`ErrorKind::Corruption`]: a file is missing, incomplete or corrupt.
+    /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
+    pub fn receive_backup<E: From<Error>>(
+        dir: impl AsRef<Path>,
+        receive: impl FnOnce(&Path) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        let dir = dir.as_ref();
+        check_destination("backup", dir)?;
+
+        create_whole(dir, "backup", |partial| {
+            // The mark comes first, so that the remains of a crash never open as a store.
+            make_dir(partial)?;
+            create_empty(&partial.join(BACKUP_FILE))?;
+            make_dir(&partial.join(DATABASE_DIR))?;
+            make_dir(&default_snapshot_dir(partial))?;
+
+            receive(partial)?;
+            sync_tree(partial)?;
+            complete_backup(partial)
+                .map_err(|error| lost_writes_to_corruption(error, partial).into())
+        })
+    }
+
     /// Restores a [backup](Self::backup) to `dir`, which must be missing or empty. The store gets a
     /// **new store id**, because it lacks the writes since the backup. Use it to create a new
     /// cluster after the loss of the old one. In the old cluster, its node might vote twice.
@@ -185,6 +219,19 @@ fn complete_backup(dir: &Path) -> Result<()> {
 
     // `create_empty` also syncs the directory.
     create_empty(&dir.join(BACKUP_FILE))
+}
+
+/// Syncs all files and directories below `dir`, and then `dir`.
+fn sync_tree(dir: &Path) -> Result<()> {
+    for path in list(dir)? {
+        if path.is_dir() {
+            sync_tree(&path)?;
+        } else {
+            let synced = fs::File::open(&path).and_then(|file| file.sync_all());
+            synced.map_err(|error| Error::io("sync", &path, error))?;
+        }
+    }
+    sync_dir(dir)
 }
 
 /// Verifies the logs and snapshots of all groups, and the application's data.
