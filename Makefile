@@ -159,6 +159,7 @@ fullsize: setup ## Runs the tests of loads and disk space at their full sizes, w
 	@$(STAGE) "logs of several GiB" env $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
 	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- $(SKIP_BRIEF) --nocapture --test-threads 1 \
 		loads:: flow:: transfers:: catch_ups:: machines:: disk_space::nodes disk_space::rows
+	@$(STAGE) "overload and slow links over gRPC" env $(CAMPAIGN) $(REST) --test runtime -- --ignored --nocapture --test-threads 1 full_sizes::
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes("envelope")
         .bytes("part")
+        .bytes("BackupPart.data")
         .compile_fds(files)?;
     Ok(())
 }

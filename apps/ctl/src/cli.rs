@@ -33,7 +33,7 @@ pub enum Command {
     Doctor(Store),
     /// Repairs a corrupt store; without --yes only prints the steps
     Repair(RepairArgs),
-    /// Copies a sound store; for a running node use RaftStore::backup
+    /// Copies a sound store; for a running node use fetch-backup
     Backup(CopyArgs),
     /// Creates a store from a backup, with a new store id: for a new cluster
     Restore(CopyArgs),

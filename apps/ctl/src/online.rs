@@ -1,6 +1,7 @@
 //! The commands for running clusters, over gRPC. `online/absent.rs` replaces this module in a build
 //! without the feature `cluster`.
 
+mod backup;
 mod change;
 mod connection;
 mod ready;
@@ -32,6 +33,7 @@ pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
             OnlineCommand::Remove(args) => change::remove(common, args).await,
             OnlineCommand::Transfer(args) => change::transfer(common, args).await,
             OnlineCommand::Snapshot(target) => change::snapshot(common, target).await,
+            OnlineCommand::FetchBackup(args) => backup::run(common, args).await,
             OnlineCommand::Scrub(target) => change::scrub(common, target).await,
             OnlineCommand::Watch(args) => watch::run(common, args).await,
         }

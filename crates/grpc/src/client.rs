@@ -1,5 +1,6 @@
 //! The client of the service for administration.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::backup::receiver::{BackupProgress, Receiver};
 use crate::calls::request::NewMember;
 use crate::error::{Error, ErrorKind, Result, is_from_node, is_tls_failure};
 use crate::generated::admin::admin_client::AdminClient as Stub;
+use crate::generated::admin::backup_part::Kind;
 use crate::generated::admin::{AddRequest, Empty, MemberNumber, StatusResponse};
 #[cfg(feature = "internal")]
 use crate::generated::admin::{EntriesRequest, EntriesResponse};
@@ -160,6 +163,62 @@ impl AdminClient {
     pub async fn snapshot(&self) -> Result<u64> {
         let request = self.request(Empty {});
         Ok(self.wait(self.stub().snapshot(request)).await?.index)
+    }
+
+    /// Writes a backup of the node to `dir` on this machine, and calls `on_progress` often. The
+    /// backup has all commands that were acknowledged before the call.
+    ///
+    /// `dir` must be missing or empty, and gets the backup only once that is complete and verified.
+    /// The timeout limits each silence of the node, but not the whole transfer. The node sends one
+    /// backup at a time, and keeps no files of it.
+    ///
+    /// # Errors
+    /// As [`Node::backup`](crate::Node::backup), and [`ErrorKind::Unavailable`] if the transfer is
+    /// interrupted. After an error or a drop of the future, the received files are deleted.
+    pub async fn backup(
+        &self,
+        dir: impl AsRef<Path>,
+        on_progress: impl FnMut(BackupProgress),
+    ) -> Result<()> {
+        let receiver = Receiver::start(dir.as_ref().into());
+        let transfer = tokio::select! {
+            result = self.transfer_backup(&receiver, on_progress) => result,
+            () = receiver.closed() => Ok(()),
+        };
+
+        // The failure of the transfer is the cause of that of the receiver.
+        let written = receiver.finish().await;
+        transfer.map_err(Error::without_effect).and(written)
+    }
+
+    /// Passes the parts of a backup to `receiver`, until the stream ends.
+    async fn transfer_backup(
+        &self,
+        receiver: &Receiver,
+        mut on_progress: impl FnMut(BackupProgress),
+    ) -> Result<()> {
+        let request = self.request(Empty {});
+        let mut parts = self.wait(self.stub().backup(request)).await?;
+
+        let mut progress = BackupProgress::default();
+        loop {
+            let next_part = async { parts.message().await.map(Response::new) };
+            let Some(part) = self.wait(next_part).await? else {
+                return Ok(());
+            };
+
+            let is_last = matches!(part.kind, Some(Kind::End(_)));
+            if let Some(kind) = part.kind {
+                progress.count(&kind);
+                receiver.push(kind).await;
+            }
+            on_progress(progress);
+
+            // A failure of the connection after the last part must not turn into an error.
+            if is_last {
+                return Ok(());
+            }
+        }
     }
 
     /// Makes the node read its whole store in the background. Its status then shows any corruption.

@@ -63,7 +63,7 @@ pub enum ErrorKind {
     Unavailable,
     /// The proposing node, the leader or too many voters lack disk space.
     StorageFull,
-    /// The call needs the leader, which [`Error::leader`] names.
+    /// The call needs the leader, which [`Error::leader`] names, or the leader of another term.
     NotLeader,
     /// An option or argument is invalid.
     InvalidInput,
@@ -114,7 +114,8 @@ impl Error {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::StorageFull)
     }
 
-    /// Returns the member to ask instead, after [`ErrorKind::NotLeader`].
+    /// Returns the member to ask instead, after [`ErrorKind::NotLeader`]. A command that is bound
+    /// to a term has none.
     pub fn leader(&self) -> Option<&Member> {
         self.leader.as_deref()
     }
@@ -178,6 +179,11 @@ impl Error {
             leader: Some(Box::new(leader)),
             ..Error::new(ErrorKind::NotLeader, text)
         }
+    }
+
+    pub(crate) fn not_in_term(term: u64) -> Self {
+        let text = format!("this node does not lead term {term}; decide again in its next term");
+        Error::new(ErrorKind::NotLeader, text)
     }
 
     pub(crate) fn with_kind(self, kind: ErrorKind) -> Self {

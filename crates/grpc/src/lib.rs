@@ -51,8 +51,10 @@
 //! - `certs`: creates a private authority and certificates.
 //! - `metrics`: each node reports to the recorder of the crate `metrics`. Install the recorder
 //!   before [`Node::start`]. The chapter "Metrics" of the book lists the metrics and their alerts.
+//! - `testing`: a cluster in one process, with partitions, kills and lost disks.
 //! - `internal`: hidden items for the other crates of this project. They can change in any release.
 
+mod backup;
 mod calls;
 #[cfg(feature = "certs")]
 pub mod certs;
@@ -72,14 +74,18 @@ mod node;
 mod options;
 mod service;
 mod shared;
+mod staging;
 mod status;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod worker;
 
+pub use self::backup::receiver::BackupProgress;
 pub use self::calls::request::NewMember;
 pub use self::client::AdminClient;
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::generated::admin as proto;
-pub use self::machine::Machine;
+pub use self::machine::{Applied, Machine, Rows};
 pub use self::mailbox::Consistency;
 pub use self::net::tls::{Party, Tls};
 pub use self::node::Node;

@@ -12,8 +12,7 @@ use crate::error::{Error, Result};
 use crate::machine::Machine;
 use crate::members::callers::Callers;
 use crate::net::address::Address;
-use crate::net::renewal;
-use crate::net::server::serve;
+use crate::net::{renewal, server};
 use crate::options::Options;
 use crate::service::routes;
 use crate::shared::Shared;
@@ -112,7 +111,8 @@ async fn run(
     };
     let port = async {
         if let Some(listener) = listener {
-            serve(
+            server::serve(
+                server::builder(shared.options.node.in_flight_bytes),
                 listener,
                 routes(&shared),
                 shared.options.tls.clone(),
@@ -131,6 +131,7 @@ async fn run(
     };
 
     let (close_result, ..) = tokio::join!(thread, background, certificates, port, gauges);
+    shared.backups.wait_until_idle().await;
 
     // The cause of the stop takes precedence over a failure to close the store.
     let exit_result = shared

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Duration, Instant};
@@ -34,11 +35,11 @@ pub enum Consistency {
     Local,
 }
 
-/// A function of the machine and the store. The machine's type is erased, so that only the thread
-/// and the handle are generic.
-pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore) + Send>;
+/// A function of the machine, the store and their log index. The machine's type is erased, so that
+/// only the thread and the handle are generic.
+pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore, u64) + Send>;
 
-/// The output of a command, whose type is erased for the same reason.
+/// The index and the output of a command, whose type is erased for the same reason.
 pub(crate) type AnyOutput = Box<dyn Any + Send>;
 
 /// A function that all attempts of a query share. The attempt that succeeds takes it. The caller
@@ -63,11 +64,7 @@ pub(crate) enum Task {
         _guard: OwnedMutexGuard<()>,
         reply: Reply<()>,
     },
-    Propose {
-        command: Bytes,
-        route: Route,
-        reply: Reply<AnyOutput>,
-    },
+    Propose(Proposal),
     /// An action that only the leader can run. `sender` is the node that has requested it. The
     /// reply has the encoded table after an edit.
     Lead {
@@ -81,26 +78,58 @@ pub(crate) enum Task {
         reply: Reply<()>,
     },
     /// The reply has the index of the snapshot.
-    Snapshot { reply: Reply<u64> },
+    Snapshot {
+        reply: Reply<u64>,
+    },
+    /// Deletes the applied entries.
+    #[cfg(feature = "testing")]
+    Compact {
+        reply: Reply<()>,
+    },
 }
 
 impl Task {
     pub(crate) fn fail(self, error: Error) {
         match self {
             Task::Start { reply, .. } | Task::Query { reply, .. } => reply.send(Err(error)),
-            Task::Propose { reply, .. } => reply.send(Err(error)),
+            Task::Propose(Proposal { reply, .. }) => reply.send(Err(error)),
             Task::Lead { reply, .. } => reply.send(Err(error)),
             Task::Snapshot { reply } => reply.send(Err(error)),
+            #[cfg(feature = "testing")]
+            Task::Compact { reply } => reply.send(Err(error)),
         }
     }
 
     fn is_abandoned(&self) -> bool {
         match self {
             Task::Start { reply, .. } | Task::Query { reply, .. } => reply.is_abandoned(),
-            Task::Propose { reply, .. } => reply.is_abandoned(),
+            Task::Propose(Proposal { reply, .. }) => reply.is_abandoned(),
             Task::Lead { reply, .. } => reply.is_abandoned(),
             Task::Snapshot { reply } => reply.is_abandoned(),
+            #[cfg(feature = "testing")]
+            Task::Compact { reply } => reply.is_abandoned(),
         }
+    }
+}
+
+/// A command on its way to the log.
+pub(crate) struct Proposal {
+    pub command: Bytes,
+    pub route: Route,
+    pub deadline: Instant,
+    /// The thread takes this to propose the command, and the caller to withdraw it.
+    pub claim: Claim,
+    pub reply: Reply<AnyOutput>,
+}
+
+/// The right to decide on a command, which only one of its clones gets.
+#[derive(Clone, Default)]
+pub(crate) struct Claim(Arc<AtomicBool>);
+
+impl Claim {
+    /// Returns whether this is the first call on any clone.
+    pub(crate) fn take(&self) -> bool {
+        !self.0.swap(true, Ordering::SeqCst)
     }
 }
 
@@ -109,6 +138,8 @@ impl Task {
 pub(crate) enum Route {
     Forward,
     Redirect,
+    /// Refuses it, as does a node that leads another term than this one.
+    InTerm(u64),
 }
 
 /// The way back to the caller of a task. A drop tells the caller that the outcome is unknown.

@@ -5,6 +5,8 @@ pub(crate) mod budget;
 pub(crate) mod connector;
 pub(crate) mod frames;
 pub(crate) mod incoming;
+#[cfg(feature = "testing")]
+pub(crate) mod isolation;
 pub(crate) mod link;
 pub(crate) mod rate_limited_log;
 pub(crate) mod renewal;

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_rocks::{DatabaseReader, PinnedReader, RaftStore};
+use raft_rocks::{DatabaseReader, RaftStore};
 use tokio::sync::oneshot;
 use tonic::service::Routes;
+use tonic::transport::Server;
 
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
@@ -20,7 +21,7 @@ use crate::calls::request::NewMember;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::lifecycle::Lifecycle;
-use crate::machine::Machine;
+use crate::machine::{Applied, Machine, Rows};
 use crate::mailbox::{Consistency, Route};
 use crate::members::table::check_metadata;
 use crate::options::Options;
@@ -111,7 +112,14 @@ impl<M: Machine> Node<M> {
         confirm_move(&self.call()).await
     }
 
-    /// Returns the node's services, for the application's tonic server; see
+    /// Returns the builder of a tonic server for the node's [routes](Self::routes). It has HTTP/2
+    /// windows for [`in_flight_bytes`](raft_rocks::node::NodeConfig::in_flight_bytes), whereas
+    /// those of `Server::builder` limit the replication to 1 MiB per round trip.
+    pub fn server_builder(&self) -> Server {
+        crate::net::server::builder(self.shared().options.node.in_flight_bytes)
+    }
+
+    /// Returns the node's services, for the application's [tonic server](Self::server_builder); see
     /// [`Options::without_listener`].
     ///
     /// Keep that server running until [`shutdown`](Self::shutdown) has returned. The handover needs
@@ -132,8 +140,9 @@ impl<M: Machine> Node<M> {
     /// A follower forwards the command, and finds it in its own log. It thus learns the outcome
     /// even if the leader crashes, and repeats a command that the crash has dropped.
     ///
-    /// A node has up to 16 MiB of commands in progress, and further calls wait. Concurrent calls
-    /// can be applied in any order.
+    /// A command waits on this node until the work ahead of it will end well within its timeout. The
+    /// excess of an overload thus fails as [`ErrorKind::Unavailable`], without an effect. A node
+    /// holds up to 16 MiB of commands. Concurrent calls can be applied in any order.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
@@ -145,6 +154,18 @@ impl<M: Machine> Node<M> {
     /// - [`ErrorKind::Unavailable`], at once: this node's disk or thread has hung for an election
     ///   timeout. Another member may take the command.
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
+        Ok(self.propose_with_index(command).await?.output)
+    }
+
+    /// Replicates a command as [`propose`](Self::propose) does, and also returns its log index. Any
+    /// member has the command once it has [applied that index](Self::wait_for_index).
+    ///
+    /// # Errors
+    /// As `propose`.
+    pub async fn propose_with_index(
+        &self,
+        command: impl Into<Vec<u8>>,
+    ) -> Result<Applied<M::Output>> {
         self.propose_by(Route::Forward, command.into()).await
     }
 
@@ -153,10 +174,30 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// As `propose`. [`ErrorKind::NotLeader`]: send the client to [`Error::leader`].
     pub async fn propose_or_redirect(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
-        self.propose_by(Route::Redirect, command.into()).await
+        let applied = self.propose_by(Route::Redirect, command.into()).await?;
+        Ok(applied.output)
     }
 
-    async fn propose_by(&self, route: Route, command: Vec<u8>) -> Result<M::Output> {
+    /// Replicates a command as [`propose`](Self::propose) does, but only while `term` is this node's
+    /// [`leading_term`](Status::leading_term). If the command is applied, it precedes all commands
+    /// of later leaders.
+    ///
+    /// Use it for the decisions of a leader's timers. `propose` would repeat such a command under
+    /// the next leader, when the decision may be out of date.
+    ///
+    /// # Errors
+    /// As `propose`. [`ErrorKind::NotLeader`]: this node does not lead `term`, and the command has
+    /// had no effect.
+    pub async fn propose_in_term(
+        &self,
+        term: u64,
+        command: impl Into<Vec<u8>>,
+    ) -> Result<M::Output> {
+        let applied = self.propose_by(Route::InTerm(term), command.into()).await?;
+        Ok(applied.output)
+    }
+
+    async fn propose_by(&self, route: Route, command: Vec<u8>) -> Result<Applied<M::Output>> {
         // The mailbox erases the output's type, which is always that of `M`.
         match self.call().propose(command, route).await?.downcast() {
             Ok(output) => Ok(*output),
@@ -164,7 +205,8 @@ impl<M: Machine> Node<M> {
         }
     }
 
-    /// Calls `query` with the machine and the rows of this node, between two commands.
+    /// Calls `query` with the machine and the rows of this node, between two commands. Both
+    /// have the state at [`Rows::index`].
     ///
     /// The function runs on the node's thread, which does nothing else meanwhile. Use
     /// [`rows`](Self::rows) for a scan that takes more than a few milliseconds.
@@ -176,10 +218,11 @@ impl<M: Machine> Node<M> {
     pub async fn query<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        query: impl FnOnce(&M, &DatabaseReader<'_>) -> T + Send + 'static,
+        query: impl FnOnce(&M, &Rows<DatabaseReader<'_>>) -> T + Send + 'static,
     ) -> Result<T> {
-        self.query_store(consistency, |machine, store| {
-            query(machine, &store.database())
+        self.query_store(consistency, |machine, store, index| {
+            let reader = store.database();
+            query(machine, &Rows { reader, index })
         })
         .await
     }
@@ -189,22 +232,37 @@ impl<M: Machine> Node<M> {
     ///
     /// # Errors
     /// As [`query`](Self::query).
-    pub async fn rows(&self, consistency: Consistency) -> Result<PinnedReader> {
-        self.query_store(consistency, |_, store| store.pinned_reader())
-            .await
+    pub async fn rows(&self, consistency: Consistency) -> Result<Rows> {
+        self.query_store(consistency, |_, store, index| Rows {
+            reader: store.pinned_reader(),
+            index,
+        })
+        .await
     }
 
-    /// Runs `query` with the machine and the store on the node's thread, and returns its result.
+    /// Waits until this node has applied the entry at `index`. Each later query on this node sees
+    /// the commands up to it. To wait for any change after a read, pass [`Rows::index`] plus one.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Unavailable`]: the timeout has passed, because the cluster has no such entry
+    ///   yet, or this node lags or is cut off. A linearizable read succeeds only in the first case.
+    /// - [`ErrorKind::Stopped`]: the node has stopped.
+    pub async fn wait_for_index(&self, index: u64) -> Result<()> {
+        self.call().wait_for_index(index).await
+    }
+
+    /// Runs `query` with the machine, the store and their index on the node's thread, and returns
+    /// its result.
     async fn query_store<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        query: impl FnOnce(&M, &RaftStore) -> T + Send + 'static,
+        query: impl FnOnce(&M, &RaftStore, u64) -> T + Send + 'static,
     ) -> Result<T> {
         let (sender, result) = oneshot::channel();
-        let function = move |machine: &dyn Any, store: &RaftStore| {
+        let function = move |machine: &dyn Any, store: &RaftStore, index| {
             // The mailbox erases the machine's type, which is always `M`.
             if let Some(machine) = machine.downcast_ref() {
-                let _ = sender.send(query(machine, store));
+                let _ = sender.send(query(machine, store, index));
             }
         };
 
@@ -218,6 +276,9 @@ impl<M: Machine> Node<M> {
 /// # Status and administration
 impl<M> Node<M> {
     /// Returns a handle whose requests have another [timeout](Options::timeout).
+    ///
+    /// Whatever the timeout, a command ends as unknown once no command has succeeded on its node for
+    /// four election timeouts, and a further one for each 256 KiB of the command.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Node {
@@ -238,7 +299,7 @@ impl<M> Node<M> {
     ///   the voters is under way.
     /// - A linearizable read succeeds, so it has a leader and all acknowledged commands.
     /// - Its disk is not full, does not hang, and has no known corruption.
-    /// - Its certificate has not expired.
+    /// - Its certificate has not expired, and it has published the metadata of this start.
     /// - If it is the only member, no seed has the leader of another cluster.
     ///
     /// The call makes one attempt, which takes at most an election timeout.
@@ -282,8 +343,30 @@ impl<M> Node<M> {
         }
     }
 
-    /// Returns the store, for backups, health checks and statistics. The directory stays locked
-    /// until the result is dropped.
+    /// Writes a backup to `dir`, which must be missing or empty. It has all commands that any member
+    /// has acknowledged before the call. [`AdminClient::backup`](crate::AdminClient::backup) does
+    /// the same for another machine.
+    ///
+    /// A node makes one backup at a time, and its shutdown waits for that. The timeout covers only
+    /// the wait for an earlier backup and for these commands. The copy is then verified, which takes
+    /// as long as a read of the store. On the store's own file system it has hard links, so move it
+    /// to another disk. To use it, call [`RaftStore::restore`], and then
+    /// [force a new cluster](Options::force_new_cluster).
+    ///
+    /// # Errors
+    /// No backup was made after any error:
+    /// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`]: the node has no cluster, or a
+    ///   linearizable read has failed.
+    /// - [`ErrorKind::InvalidInput`]: `dir` is not empty, or the machine has external data, which
+    ///   the backup would lack.
+    /// - [`ErrorKind::StorageFull`], [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: as in
+    ///   [`RaftStore::backup`].
+    pub async fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
+        self.call().backup(dir.as_ref().into()).await
+    }
+
+    /// Returns the store, for health checks and statistics. The directory stays locked until the
+    /// result is dropped.
     ///
     /// # Errors
     /// [`ErrorKind::Stopped`]: the node has closed its store.
@@ -291,14 +374,15 @@ impl<M> Node<M> {
         Ok(self.shared().storage()?.store().clone())
     }
 
-    /// Replaces this node's [metadata](Options::metadata). The node publishes it in the background.
+    /// Replaces this node's [metadata](Options::metadata) until its next start. The node publishes
+    /// it in the background.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: it exceeds 1 KiB.
     pub fn set_metadata(&self, metadata: impl Into<Vec<u8>>) -> Result<()> {
         let metadata = metadata.into();
         check_metadata(&metadata)?;
-        *self.shared().metadata.lock() = Some(metadata);
+        *self.shared().metadata.lock() = metadata;
         Ok(())
     }
 
@@ -415,11 +499,11 @@ impl<M> Node<M> {
         self.lifecycle.ended().await
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
         self.lifecycle.shared()
     }
 
-    fn call(&self) -> Call {
+    pub(crate) fn call(&self) -> Call {
         Call::new(self.shared(), self.timeout)
     }
 }

@@ -12,6 +12,8 @@ use crate::error::{Error, Result};
 use crate::members::survivor::Survivor;
 use crate::members::table::check_metadata;
 use crate::net::address::Address;
+#[cfg(feature = "testing")]
+use crate::net::isolation::Isolation;
 use crate::net::tls::{Party, Tls};
 
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,11 +38,13 @@ pub struct Options {
     pub(crate) is_insecure: bool,
     pub(crate) stays_learner: bool,
     force_new_cluster: Option<String>,
-    pub(crate) metadata: Option<Vec<u8>>,
+    pub(crate) metadata: Vec<u8>,
     pub(crate) tick: Duration,
     pub(crate) timeout: Duration,
     pub(crate) store: StoreOptions,
     pub(crate) node: NodeConfig,
+    #[cfg(feature = "testing")]
+    pub(crate) isolation: Option<Isolation>,
 }
 
 impl Options {
@@ -60,12 +64,14 @@ impl Options {
             is_insecure: false,
             stays_learner: false,
             force_new_cluster: None,
-            metadata: None,
+            metadata: Vec::new(),
             tick: Duration::from_millis(100),
             timeout: DEFAULT_TIMEOUT,
             store: StoreOptions::default(),
             // The cluster and the id are placeholders, which the node's start replaces.
             node: NodeConfig::new("", 1),
+            #[cfg(feature = "testing")]
+            isolation: None,
         }
     }
 
@@ -166,10 +172,11 @@ impl Options {
         self
     }
 
-    /// Publishes up to 1 KiB in the status of all members, such as an address for clients. By
-    /// default, the node keeps the bytes that it has published before.
+    /// Publishes up to 1 KiB in the status of all members, such as a version or an address for
+    /// clients. The bytes belong to this start, and replace those of the last one. The default is
+    /// empty. The members see the former bytes until this node [is ready](crate::Node::check_ready).
     pub fn metadata(mut self, metadata: impl Into<Vec<u8>>) -> Self {
-        self.metadata = Some(metadata.into());
+        self.metadata = metadata.into();
         self
     }
 
@@ -180,7 +187,8 @@ impl Options {
         self
     }
 
-    /// Sets the timeout of each request, including its repetitions; the default is 10 s.
+    /// Sets the timeout of each request, including its repetitions; the default is 10 s. A command
+    /// begins only if the work ahead of it ends well within its timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -250,7 +258,7 @@ impl Options {
             ));
         }
 
-        check_metadata(self.metadata.as_deref().unwrap_or_default())?;
+        check_metadata(&self.metadata)?;
         self.node.check(&self.store)?;
         Ok(self)
     }
@@ -269,6 +277,19 @@ impl Options {
             (number, None) => return Ok(number),
         };
         Err(Error::invalid(error_text))
+    }
+
+    /// Fails if a test has isolated this node, or the node with the number `peer`.
+    #[cfg_attr(
+        not(feature = "testing"),
+        expect(unused_variables, reason = "only a test cluster isolates nodes")
+    )]
+    pub(crate) fn check_reaches(&self, peer: Option<u64>) -> Result<()> {
+        #[cfg(feature = "testing")]
+        if let Some(isolation) = &self.isolation {
+            isolation.check_reaches(peer)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the node refuses all addresses beyond loopback.

@@ -19,6 +19,7 @@ use crate::members::callers::Callers;
 use crate::members::plan::{contains, is_joint};
 use crate::net::budget::Budget;
 use crate::options::Options;
+use crate::staging::Backups;
 use crate::status::{Member, Phase, Status};
 
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
@@ -105,8 +106,11 @@ pub(crate) struct Shared {
     pub invitation: Mutex<Option<Invitation>>,
     /// The reason for which the survivor of a forced cluster refuses commands, if it does.
     pub rival: Mutex<Option<String>>,
-    /// The bytes that the node should publish, or `None` to keep the published ones.
-    pub metadata: Mutex<Option<Vec<u8>>>,
+    /// The bytes that the node should publish.
+    pub metadata: Mutex<Vec<u8>>,
+    pub backups: Backups,
+    /// A call holds a read lock while it lets the commands in progress end before a stop.
+    pub draining: tokio::sync::RwLock<()>,
     /// The thread takes this handle before it closes the store.
     pub storage: Mutex<Option<RaftMachineStorage>>,
     /// Whether calls can also arrive through a server of the application.
@@ -115,7 +119,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(options: Options, storage: &RaftMachineStorage) -> Result<Shared> {
+    pub(crate) fn new(
+        options: Options,
+        storage: &RaftMachineStorage,
+        backups: Backups,
+    ) -> Result<Shared> {
         Ok(Shared {
             runtime: Handle::current(),
             instance: random_id()?,
@@ -136,6 +144,8 @@ impl Shared {
             invitation: Mutex::default(),
             rival: Mutex::default(),
             metadata: Mutex::new(options.metadata.clone()),
+            backups,
+            draining: tokio::sync::RwLock::default(),
             storage: Mutex::new(Some(storage.clone())),
             has_shared_routes: AtomicBool::new(false),
             stopping: CancellationToken::new(),

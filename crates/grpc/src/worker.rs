@@ -5,12 +5,15 @@
 //! requests end without an effect, and started ones with an unknown outcome. Last, it closes the
 //! store.
 
+mod admission;
+mod commands;
 mod commit_delay;
 mod event_loop;
 mod membership;
 mod peers;
 mod requests;
 pub(crate) mod start;
+mod timed;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -26,6 +29,7 @@ use crate::machine::Machine;
 use crate::mailbox::Task;
 use crate::options::Options;
 use crate::shared::Shared;
+use crate::staging::Backups;
 
 pub(crate) struct Worker<M: Machine> {
     pub shared: Arc<Shared>,
@@ -41,7 +45,9 @@ impl<M: Machine> Worker<M> {
         // A missing store can be created safely, because it gets a new Raft id.
         let storage = RaftMachineStorage::open_or_create(dir, store_options)
             .map_err(|error| with_corruption_advice(error.into(), None))?;
-        let shared = Arc::new(Shared::new(options, &storage)?);
+        let backups = Backups::new(dir, machine.location());
+        backups.delete_staged();
+        let shared = Arc::new(Shared::new(options, &storage, backups)?);
 
         let opened = start::resume(&shared, machine)
             .map_err(|error| with_corruption_advice(error, Some(&shared)))?;

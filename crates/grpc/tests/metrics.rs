@@ -16,10 +16,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use raft_rocks::node::{Context, MachineResult, RowMachine};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Consistency, ErrorKind, Node, Options, Party};
-use raft_rocks_testkit::{DEADLINE, free_address, scratch, small_files, until};
-use tempfile::TempDir;
+use raft_rocks_grpc::testing::TestCluster;
+use raft_rocks_grpc::{Consistency, ErrorKind, Node, Options};
+use raft_rocks_testkit::{DEADLINE, memory_dir, small_files, until};
 use tokio::sync::{Mutex, MutexGuard};
 
 #[cfg(target_os = "linux")]
@@ -78,22 +77,17 @@ fn options(address: &str) -> Options {
 
 /// Voters with certificates, of which the first one leads.
 struct Cluster {
-    nodes: Vec<Node<Keys>>,
-    _root: TempDir,
+    nodes: TestCluster<Keys>,
     _recorder: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     async fn of(size: u64) -> Cluster {
         let _recorder = exclusive_recorder().await;
-        let root = scratch().unwrap();
-        let authority = Authority::new("blue").unwrap();
-        let seeds = Vec::from_iter((0..size).map(|_| free_address().unwrap().to_string()));
+        let mut nodes = TestCluster::new_in(memory_dir(), size, || Keys { number: 0 }).with_tls();
 
-        let mut nodes = Vec::new();
-        for (number, address) in (1..).zip(&seeds) {
-            let tls = authority.issue_tls(Party::Node(number)).unwrap();
-            let mut options = options(address).number(number).seeds(&seeds).tls(tls);
+        for number in 1..=size {
+            let mut options = nodes.options(number).timeout(DEADLINE);
 
             // A pause of a busy machine must not move the lead.
             if number != 1 {
@@ -102,30 +96,27 @@ impl Cluster {
                     config.raft.max_election_tick = 5 * config.raft.election_tick;
                 });
             }
-
-            let dir = root.path().join(number.to_string());
-            nodes.push(Node::start(dir, Keys { number }, options).await.unwrap());
+            nodes
+                .try_start(number, Keys { number }, options)
+                .await
+                .unwrap();
         }
 
-        nodes[0].init().await.unwrap();
-        for node in &nodes {
+        let nodes = nodes.formed().await;
+        for node in nodes.nodes().values() {
             until("a ready node", async || node.check_ready().await.ok()).await;
         }
-        nodes[0].hand_over_to(1).await.unwrap();
-
-        Cluster {
-            nodes,
-            _root: root,
-            _recorder,
-        }
+        nodes.node(1).hand_over_to(1).await.unwrap();
+        Cluster { nodes, _recorder }
     }
 
-    fn node(&self, number: usize) -> &Node<Keys> {
-        &self.nodes[number - 1]
+    fn node(&self, number: u64) -> &Node<Keys> {
+        self.nodes.node(number)
     }
 
+    /// Waits for the end of all nodes, so that they report nothing during the next test.
     async fn stop(self) {
-        for node in &self.nodes {
+        for node in self.nodes.nodes().values() {
             node.stop().await.unwrap();
         }
     }
@@ -292,7 +283,7 @@ async fn node_without_a_majority_reports_no_leader_and_failed_proposals() {
 #[tokio::test]
 async fn stop_clears_all_gauges_of_that_node_alone() {
     let cluster = Cluster::of(2).await;
-    for node in &cluster.nodes {
+    for node in cluster.nodes.nodes().values() {
         let expiry = node.status().certificate_expiry.unwrap();
         let unix_time = expiry.duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         let gauge = series("certificate_expiry_timestamp_seconds", node);

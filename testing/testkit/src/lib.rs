@@ -22,7 +22,7 @@ pub use effort::Effort;
 pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
-pub use scratch::{copy_dir, scratch, small_files};
+pub use scratch::{copy_dir, memory_dir, scratch, small_files};
 pub use wait::{
     DEADLINE, TimedOut, WORK_DEADLINE, try_until, until, until_blocking, until_work_ends,
 };

@@ -73,8 +73,7 @@ pub fn small_files() -> StoreOptions {
 }
 
 /// Returns a parent for temporary directories, which is in memory if possible.
-#[cfg(target_os = "linux")]
-pub(crate) fn memory_dir() -> PathBuf {
+pub fn memory_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() {
         memory

@@ -26,6 +26,8 @@ pub enum OnlineCommand {
     Transfer(MemberArgs),
     /// Online: makes the node create a snapshot, and waits for it
     Snapshot(Target),
+    /// Online: copies a backup with all acknowledged writes from the node to this machine
+    FetchBackup(FetchBackupArgs),
     /// Online: makes the node read its whole store now, to find corruption
     Scrub(Target),
     /// Online: prints changes of leader, members and lag until interrupted
@@ -104,6 +106,16 @@ pub struct MemberArgs {
     /// Id, peer address or client address of the member
     #[arg(value_name = "MEMBER")]
     pub member: String,
+}
+
+#[derive(Args)]
+pub struct FetchBackupArgs {
+    #[command(flatten)]
+    pub target: Target,
+
+    /// The directory to create, or an empty one. --timeout limits each silence of the node, but not the transfer
+    #[arg(value_name = "DIR")]
+    pub to: PathBuf,
 }
 
 #[derive(Args)]

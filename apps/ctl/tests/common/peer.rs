@@ -6,11 +6,12 @@ use raft_rocks::RaftStore;
 use raft_rocks::internal::EntrySupplier;
 use raft_rocks_grpc::proto::admin_server::{Admin, AdminServer};
 use raft_rocks_grpc::proto::{
-    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, SnapshotResponse,
+    AddRequest, BackupPart, Empty, EntriesRequest, EntriesResponse, MemberNumber, SnapshotResponse,
     StatusResponse,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
+use tonic::codegen::BoxStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -58,6 +59,8 @@ fn unused<T>() -> Reply<T> {
 
 #[tonic::async_trait]
 impl Admin for Service {
+    type BackupStream = BoxStream<BackupPart>;
+
     async fn status(&self, _: Request<Empty>) -> Reply<StatusResponse> {
         Ok(Response::new(StatusResponse::default()))
     }
@@ -115,6 +118,10 @@ impl Admin for Service {
     }
 
     async fn snapshot(&self, _: Request<Empty>) -> Reply<SnapshotResponse> {
+        unused()
+    }
+
+    async fn backup(&self, _: Request<Empty>) -> Reply<Self::BackupStream> {
         unused()
     }
 

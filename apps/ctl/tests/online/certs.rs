@@ -8,7 +8,7 @@ use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_testkit::scratch;
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, prepared, shut_down};
 use crate::common::{FAILED, Output, contents, ctl_once};
 use crate::{ask, assert_success};
 
@@ -39,15 +39,17 @@ async fn created_certificates_authenticate_nodes() {
         assert_success(&certs(dir.path(), party));
     }
 
-    let mut cluster: Cluster = Cluster::new();
+    let mut cluster: Cluster = prepared(2);
     for number in [1, 2] {
         let [ca, cert, key] = tls_files(dir.path(), &format!("node-{number}"));
         let tls = Tls::read(ca, cert, key).unwrap();
         assert_eq!(tls.party(), Party::Node(number));
         assert_eq!(tls.cluster(), "blue");
-        cluster.certificates.insert(number, tls);
+        cluster
+            .start_with(number, cluster.options(number).tls(tls))
+            .await;
     }
-    let cluster = cluster.formed(2).await;
+    let cluster = cluster.formed().await;
 
     let [ca, cert, key] = tls_files(dir.path(), "client");
     assert_eq!(Tls::read(&ca, &cert, &key).unwrap().party(), Party::Client);
@@ -56,7 +58,7 @@ async fn created_certificates_authenticate_nodes() {
     let args = [&["status", "--json"][..], &flags].concat();
     let output = ask(&cluster, 2, &args).await;
     assert_eq!(assert_success(&output).json()["node"]["id"], 2);
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 #[test]

@@ -23,11 +23,11 @@ use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Consistency, Options, Party};
-use raft_rocks_testkit::{DEADLINE, until};
+use raft_rocks_testkit::{DEADLINE, free_address, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use cluster::{Cluster, new_address};
+use cluster::{Cluster, client_address, cluster_of, prepared, shut_down, until_running};
 use common::{FAILED, LOST, Output, ctl_once};
 use machines::{InMemory, change_row};
 
@@ -37,7 +37,7 @@ const OUTCOME_UNKNOWN: i32 = 8;
 
 /// Runs a command against a node of the cluster.
 async fn ask(cluster: &Cluster, id: u64, args: &[&str]) -> Output {
-    let node = cluster.peer_address(id);
+    let node = cluster.address(id);
     ask_at(&node, args).await
 }
 
@@ -49,6 +49,12 @@ async fn ask_at(node: &str, args: &[&str]) -> Output {
         .unwrap()
 }
 
+/// Returns the line of a member in the output of `members`.
+fn line_of(output: &Output, id: u64) -> Option<&str> {
+    let mut lines = output.stdout.lines();
+    lines.find(|line| line.starts_with(&format!("{id} ")))
+}
+
 fn assert_success(output: &Output) -> &Output {
     assert_eq!(output.code, 0, "{output}");
     output
@@ -56,7 +62,7 @@ fn assert_success(output: &Output) -> &Output {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_of_any_node_covers_cluster() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = cluster_of(3).await;
     let leader = cluster.leader().await;
 
     for id in 1..=3 {
@@ -72,8 +78,8 @@ async fn status_of_any_node_covers_cluster() {
         assert_eq!(members.len(), 3);
         for member in members {
             let id = member["id"].as_u64().unwrap();
-            assert_eq!(member["address"], cluster.peer_address(id));
-            assert_eq!(member["client_address"], cluster.client_address(id));
+            assert_eq!(member["address"], cluster.address(id));
+            assert_eq!(member["client_address"], client_address(id));
             assert_eq!(member["voter"], true);
             assert!(member["lag"].is_u64(), "{output}");
         }
@@ -83,9 +89,9 @@ async fn status_of_any_node_covers_cluster() {
     let lines: Vec<_> = assert_success(&output).stdout.lines().collect();
     assert_eq!(lines.len(), 4, "{output}");
     assert!(lines[0].starts_with("id  nodes"), "{output}");
-    let line = lines[leader as usize];
+    let line = line_of(&output, leader).unwrap();
     assert!(
-        line.contains(&cluster.peer_address(leader)) && line.contains("leader"),
+        line.contains(&cluster.address(leader)) && line.contains("leader"),
         "{output}"
     );
     let output = ask(&cluster, 1, &["status"]).await;
@@ -98,21 +104,18 @@ async fn status_of_any_node_covers_cluster() {
     cluster.kill(stopped).await;
     until("the failure", || async {
         let output = ask(&cluster, leader, &["members"]).await;
-        let responds = |id: u64| {
-            let line = output.stdout.lines().nth(id as usize);
-            line.is_some_and(|line| line.ends_with("yes"))
-        };
+        let responds = |id| line_of(&output, id).is_some_and(|line| line.ends_with("yes"));
         ((1..=3).all(|id| responds(id) == (id != stopped))).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// A value of node 2 is changed while it is down. Later the leader reports that the other differs.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_members_with_another_state() {
-    let mut cluster = Cluster::of(2).await;
-    let second = &cluster.nodes[&2];
+    let mut cluster = cluster_of(2).await;
+    let second = cluster.node(2);
     second.propose("blue").await.unwrap();
     second
         .query(Consistency::Linearizable, |_, _| ())
@@ -125,19 +128,19 @@ async fn status_names_members_with_another_state() {
 
     until("the difference", || async {
         let leader = cluster.leader().await;
-        cluster.nodes[&leader].propose("blue").await.ok()?;
+        cluster.node(leader).propose("blue").await.ok()?;
 
         let output = ask(&cluster, leader, &["status", "--json"]).await;
         let differing = &output.json()["node"]["differing_members"];
         (*differing == serde_json::json!([3 - leader])).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// Starts a node that waits for the operator's `command`, which succeeds only once.
 async fn start_by_command(cluster: &mut Cluster, number: u64, options: Options, command: &str) {
-    let address = cluster.peer_address(number);
+    let address = cluster.address(number);
     cluster.start_with(number, options).await;
 
     let status = ask_at(&address, &["status"]).await;
@@ -147,23 +150,23 @@ async fn start_by_command(cluster: &mut Cluster, number: u64, options: Options, 
     assert_success(&ask_at(&address, &[command]).await);
     let again = ask_at(&address, &[command]).await;
     assert_eq!(again.code, REFUSED, "{again}");
-    cluster.until_running(number).await;
+    until_running(cluster.node(number)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_creates_cluster_once() {
-    let mut cluster = Cluster::new();
-    let options = cluster.options(1).seeds([cluster.peer_address(1)]);
+    let mut cluster = prepared(1);
+    let options = cluster.options(1).seeds([cluster.address(1)]);
 
     start_by_command(&mut cluster, 1, options, "init").await;
     assert_eq!(cluster.leader().await, 1);
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ready_waits_for_a_restart_and_names_a_lost_majority() {
-    let mut cluster = Cluster::of(2).await;
-    let address = cluster.peer_address(2);
+    let mut cluster = cluster_of(2).await;
+    let address = cluster.address(2);
     cluster.kill(2).await;
 
     assert_eq!(ask_at(&address, &["ready"]).await.code, UNREACHABLE);
@@ -174,30 +177,30 @@ async fn ready_waits_for_a_restart_and_names_a_lost_majority() {
     let waiting = ask_at(&address, &["ready", "--wait", "--timeout", "60"]);
     let (output, _) = tokio::join!(waiting, cluster.start(2));
     assert!(assert_success(&output).stdout.contains("is ready"));
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn confirm_move_lets_node_run_at_new_address() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = cluster_of(2).await;
     cluster.kill(2).await;
-    cluster.addresses.insert(2, new_address());
-    let options = cluster.options(2).seeds([cluster.peer_address(1)]);
+    cluster.set_address(2, free_address().unwrap().to_string());
+    let options = cluster.options(2).seeds([cluster.address(1)]);
 
     start_by_command(&mut cluster, 2, options, "confirm-move").await;
     assert_success(&ask(&cluster, 1, &["transfer", "2"]).await);
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// Logs of different clusters can have the same indexes and terms.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_refuses_entries_of_other_cluster() {
-    let other = Cluster::of(1).await;
-    let mut cluster = Cluster::<InMemory>::new().formed(1).await;
-    other.nodes[&1].propose("blue").await.unwrap();
-    cluster.nodes[&1].propose("blue").await.unwrap();
+    let other = cluster_of(1).await;
+    let mut cluster = prepared::<InMemory>(1).formed().await;
+    other.node(1).propose("blue").await.unwrap();
+    cluster.node(1).propose("blue").await.unwrap();
 
-    let last = cluster.nodes[&1].status().raft.unwrap().last_index;
+    let last = cluster.node(1).status().raft.unwrap().last_index;
     cluster.kill(1).await;
     let store = cluster.dir(1);
     raft_rocks_testkit::tamper(&store, |db| db.delete(keys::entry(0, last)).unwrap());
@@ -207,19 +210,19 @@ async fn repair_refuses_entries_of_other_cluster() {
         store.to_str().unwrap(),
         "--yes",
         "--from",
-        &other.peer_address(1),
+        &other.address(1),
     ]);
     assert_eq!(output.code, LOST, "{output}");
     assert!(output.stderr.contains("another cluster"), "{output}");
 
     let verified = ctl_once(["verify", store.to_str().unwrap()]);
     assert_eq!(verified.code, LOST, "{verified}");
-    other.shutdown().await;
+    shut_down(other).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_without_leader_lacks_progress() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = cluster_of(2).await;
     let leader = cluster.leader().await;
     let follower = 3 - leader;
     cluster.kill(leader).await;
@@ -241,10 +244,10 @@ async fn status_without_leader_lacks_progress() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_and_remove_wait_for_effect() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = cluster_of(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    let client = cluster.client_address(follower);
+    let client = client_address(follower);
     let output = ask(&cluster, leader, &["transfer", &client, "--json"]).await;
     assert_eq!(assert_success(&output).json()["leader"], follower);
     assert_eq!(cluster.leader().await, follower);
@@ -273,7 +276,7 @@ async fn transfer_and_remove_wait_for_effect() {
     assert_eq!(json["members"].as_array().unwrap().len(), 1, "{output}");
     let output = ask(&cluster, last, &["remove", &last.to_string()]).await;
     assert_eq!(output.code, REFUSED, "the only voter: {output}");
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// Both members publish loopback for their clients, as they may on different machines.
@@ -281,9 +284,9 @@ async fn transfer_and_remove_wait_for_effect() {
 async fn shared_client_address_does_not_identify_member() {
     const SHARED: &str = "127.0.0.1:7481";
 
-    let cluster = Cluster::of(2).await;
+    let cluster = cluster_of(2).await;
     let published = serde_json::json!({ "client": SHARED }).to_string();
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         node.set_metadata(published.as_str()).unwrap();
     }
     until("the shared address", || async {
@@ -298,15 +301,15 @@ async fn shared_client_address_does_not_identify_member() {
         assert!(output.stderr.contains("several members"), "{output}");
     }
 
-    assert_eq!(cluster.nodes[&1].status().voters(), [1, 2]);
-    cluster.shutdown().await;
+    assert_eq!(cluster.node(1).status().voters(), [1, 2]);
+    shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_waits_for_creation() {
-    let cluster = Cluster::of(1).await;
+    let cluster = cluster_of(1).await;
     cluster.leader().await;
-    let node = &cluster.nodes[&1];
+    let node = cluster.node(1);
     for _ in 0..20 {
         node.propose("blue").await.unwrap();
     }
@@ -322,7 +325,7 @@ async fn snapshot_waits_for_creation() {
     assert_success(&ask(&cluster, 1, &["snapshot"]).await);
     let output = ask(&cluster, 1, &["scrub", "--json"]).await;
     assert_eq!(assert_success(&output).json()["id"], 1);
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// Opens a port that answers like a Redis server, and returns its address.
@@ -341,8 +344,8 @@ fn start_redis_port() -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_refuse_wrong_address_or_options() {
-    let cluster = Cluster::of(1).await;
-    let free = new_address();
+    let cluster = cluster_of(1).await;
+    let free = free_address().unwrap().to_string();
     let output = ask_at(&free, &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert_eq!(output.stdout, "");
@@ -363,7 +366,7 @@ async fn commands_refuse_wrong_address_or_options() {
     assert_eq!(output.code, FAILED, "{output}");
     let output = ask(&cluster, 1, &["add", &free, "--timeout", "3"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// The files of the flags `--tls-ca`, `--tls-cert` and `--tls-key`.
@@ -401,7 +404,9 @@ async fn commands_require_certificate_of_cluster() {
         Files::of(&impostor, &impostor, Party::Client),
     ];
 
-    let cluster: Cluster = Cluster::new().with_tls(&authority).formed(2).await;
+    let mut cluster: Cluster = prepared(2);
+    cluster.set_authority(authority);
+    let cluster = cluster.formed().await;
 
     let ask_as = async |files: &Files, args: &[&str]| {
         let flags = files.flags();
@@ -424,7 +429,7 @@ async fn commands_require_certificate_of_cluster() {
     }
     let output = ask(&cluster, 2, &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// Node 2 alone has no majority, but supplies the entry to a client with a valid certificate.
@@ -435,12 +440,13 @@ async fn repair_copies_entries_from_node_without_leader() {
     let client = Files::of(&authority, &authority, Party::Client);
     let stranger = Files::of(&impostor, &authority, Party::Client);
 
-    let cluster = Cluster::<InMemory>::new().with_tls(&authority);
-    let mut cluster = cluster.formed(2).await;
+    let mut cluster = prepared::<InMemory>(2);
+    cluster.set_authority(authority);
+    let mut cluster = cluster.formed().await;
 
-    let node = cluster.peer_address(2);
+    let node = cluster.address(2);
     let store = cluster.dir(1);
-    let status = cluster.nodes[&1].status().raft.unwrap();
+    let status = cluster.node(1).status().raft.unwrap();
     let last = status.last_index;
     cluster.kill(1).await;
     let editor = Locked::take(&store).unwrap().edit(None).unwrap();
@@ -463,7 +469,7 @@ async fn repair_copies_entries_from_node_without_leader() {
     }
     cluster.start(1).await;
     cluster.leader().await;
-    cluster.shutdown().await;
+    shut_down(cluster).await;
 }
 
 /// A running `watch` command; the drop kills it.
@@ -513,10 +519,10 @@ impl Drop for Watching {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_prints_changes_until_interrupted() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = cluster_of(2).await;
     let leader = cluster.leader().await;
     let follower = 3 - leader;
-    let mut watching = Watching::start(&cluster.peer_address(leader));
+    let mut watching = Watching::start(&cluster.address(leader));
     let is_led_by =
         |id: u64| move |value: &Value| value["event"] == "leader" && value["leader"] == id;
     watching.sees("the leader", is_led_by(leader)).await;
@@ -527,7 +533,7 @@ async fn watch_prints_changes_until_interrupted() {
     cluster.start(3).await;
     let joined = |value: &Value| value["event"] == "member" && value["id"] == 3;
     watching.sees("the new member", joined).await;
-    cluster.until_voter(3).await;
+    cluster.wait_for_voters(&[1, 2, 3]).await;
 
     // The watched node leaves; `watch` switches to another one.
     let output = ask(&cluster, follower, &["remove", &leader.to_string()]).await;
@@ -540,7 +546,7 @@ async fn watch_prints_changes_until_interrupted() {
     cluster.kill(3).await;
     for _ in 0..3 {
         // Without a quorum the command is appended but not committed.
-        let proposed = cluster.nodes[&follower].propose("blue");
+        let proposed = cluster.node(follower).propose("blue");
         let _ = tokio::time::timeout(Duration::from_millis(200), proposed).await;
     }
     watching.sees("a lag", lag).await;
@@ -557,11 +563,14 @@ async fn add_invites_waiting_node() {
     let authority = Authority::new("blue").unwrap();
     let client = Files::of(&authority, &authority, Party::Client);
 
-    let mut cluster: Cluster = Cluster::new().with_tls(&authority).formed(1).await;
+    let mut cluster: Cluster = prepared(1);
+    cluster.set_authority(authority);
+    let mut cluster = cluster.formed().await;
 
     // Without seeds, the node waits for an invitation.
-    cluster.start_with(2, cluster.options(2)).await;
-    let address = cluster.peer_address(2);
+    cluster.set_seeds([""; 0]);
+    cluster.start(2).await;
+    let address = cluster.address(2);
     let flags = client.flags();
 
     let ask_as = async |node: &str, args: &[&str]| {
@@ -573,7 +582,7 @@ async fn add_invites_waiting_node() {
     let output = ask_as(&address, &["status"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
 
-    let first = cluster.peer_address(1);
+    let first = cluster.address(1);
     let output = ask_as(&first, &["add", &address, "--id", "3"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
     let output = ask_as(&first, &["add", &address, "--learner", "--json"]).await;
@@ -582,11 +591,33 @@ async fn add_invites_waiting_node() {
         (json["id"].as_u64(), json["voter"].as_bool()),
         (Some(2), Some(false))
     );
-    cluster.until_running(2).await;
-    assert!(!cluster.is_voter(2));
+    until_running(cluster.node(2)).await;
+    assert!(!cluster.node(2).status().voters().contains(&2));
 
     let output = ask_as(&first, &["add", "2"]).await;
     assert_success(&output);
-    cluster.until_voter(2).await;
-    cluster.shutdown().await;
+    cluster.wait_for_voters(&[1, 2]).await;
+    shut_down(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fetched_backup_is_reported_and_restores_the_acknowledged_writes() {
+    let cluster = cluster_of(2).await;
+    cluster.node(1).propose("blue").await.unwrap();
+    let root = TempDir::new().unwrap();
+    let [backup, store] = ["backup", "store"].map(|name| root.path().join(name));
+    let [backup, store] = [backup.to_str().unwrap(), store.to_str().unwrap()];
+
+    let output = ask(&cluster, 2, &["fetch-backup", backup, "--json"]).await;
+    assert!(assert_success(&output).json()["bytes"].as_u64() > Some(0));
+    assert!(output.stderr.contains("received 0 B of "), "{output}");
+
+    let again = ask(&cluster, 2, &["fetch-backup", backup]).await;
+    assert_eq!(again.code, REFUSED, "{again}");
+    assert!(again.stderr.contains("new or empty directory"), "{again}");
+
+    assert_success(&ctl_once(["restore", backup, store]));
+    let dump = ctl_once(["dump", store]);
+    assert!(assert_success(&dump).stdout.contains("blue"), "{dump}");
+    shut_down(cluster).await;
 }

@@ -3,9 +3,11 @@
 //! Invariants:
 //! 1. An attempt ends at its deadline and at the node's stop, whatever the thread or the leader
 //!    does.
-//! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
+//! 2. Once an attempt is queued or sent, only a response or the claim of a command can prove that
+//!    it has had no effect.
 //! 3. A task keeps its share of the memory budget until it ends, even if its caller gives up.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ForwardRequest, Header};
-use crate::mailbox::{AnyOutput, Consistency, QueryFunction, Reply, Route, Task};
+use crate::mailbox::{AnyOutput, Claim, Consistency, Proposal, QueryFunction, Reply, Route, Task};
 use crate::net::budget::Budget;
 use crate::net::connector::channel;
 use crate::options::TIMEOUT_MAX;
@@ -106,16 +108,47 @@ impl Call {
         match route {
             Route::Forward if leader.is_none() => return Err(no_leader()),
             Route::Redirect if leader != Some(own_id) => return Err(self.shared.not_leading()),
+            Route::InTerm(term) if leader != Some(own_id) => return Err(Error::not_in_term(term)),
             _ => {}
         }
 
         let len = command.len();
-        let task = |reply| Task::Propose {
-            command,
-            route,
-            reply,
+        let claim = Claim::default();
+        let task = |reply| {
+            Task::Propose(Proposal {
+                command,
+                route,
+                deadline: self.deadline.into_std(),
+                claim: claim.clone(),
+                reply,
+            })
         };
-        self.queue(&self.shared.budgets.commands, len, task).await
+
+        let result = tokio::select! {
+            biased;
+            error = self.withdraw_overdue(&claim) => Err(error),
+            result = self.queue(&self.shared.budgets.commands, len, task) => result,
+        };
+        match result {
+            // The node has stopped while the command was waiting.
+            Err(error) if error.is_outcome_unknown() && claim.take() => {
+                Err(self.shared.mailbox.stopped_error())
+            }
+            result => result,
+        }
+    }
+
+    /// Withdraws a command that has not begun after half of its remaining time, and otherwise never
+    /// returns. Under overload, each command would otherwise begin shortly before its deadline.
+    async fn withdraw_overdue(&self, claim: &Claim) -> Error {
+        sleep(self.deadline.saturating_duration_since(Instant::now()) / 2).await;
+        if !claim.take() {
+            return pending().await;
+        }
+
+        self.shared.takes_no_commands(
+            "its earlier ones still wait for the disk, a majority or the state machine",
+        )
     }
 
     /// Lets the node's thread take and run the function in `query`. A query changes nothing, so its
@@ -226,6 +259,8 @@ impl Call {
     /// Runs `last_step` once the commands in progress have ended, or after an election timeout. New
     /// commands wait until that step has ended.
     pub(crate) async fn after_commands<T>(&self, last_step: impl Future<Output = T>) -> T {
+        let _draining = self.shared.draining.read().await;
+
         // Each running command holds a part of this budget, so the whole budget is free once all
         // have ended. New commands queue behind this reservation, even while it is incomplete.
         let mut reserving = pin!(self.shared.budgets.commands.reserve_all());
@@ -251,18 +286,21 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
+    use raft_rocks::node::DataLocation;
     use raft_rocks::{RaftMachineStorage, StoreOptions};
 
     use super::*;
     use crate::generated::peer::{MemberRow, MemberTable};
     use crate::options::Options;
     use crate::shared::Identity;
+    use crate::staging::Backups;
 
     /// Returns a call to node 1, which has no thread. Node 2 is the other member.
     fn call_without_thread() -> Call {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default()).unwrap();
-        let shared = Shared::new(Options::new("127.0.0.1:1"), &storage).unwrap();
+        let backups = Backups::new(dir.path(), DataLocation::Memory);
+        let shared = Shared::new(Options::new("127.0.0.1:1"), &storage, backups).unwrap();
 
         let rows = [1, 2].map(|id| MemberRow {
             id,
@@ -296,6 +334,23 @@ mod tests {
             let error = call.propose_once("x".into(), route).await.unwrap_err();
             assert_eq!(error.kind(), kind);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queue_of_commands_is_bounded_in_bytes_after_their_callers_give_up() {
+        let shared = call_without_thread().shared;
+        shared.leader.send_replace(Some(2));
+        let command = Bytes::from(vec![0; 1 << 20]);
+
+        for _ in 0..24 {
+            let call = Call::new(&shared, Duration::from_secs(1));
+            let result = call.propose_once(command.clone(), Route::Forward).await;
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
+        }
+        assert!(shared.budgets.commands.try_reserve(command.len()).is_none());
+
+        assert!(shared.mailbox.pop_task().is_none());
+        assert!(command.is_unique());
     }
 
     #[tokio::test(start_paused = true)]

@@ -101,7 +101,7 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     let join = Join {
         store_id: shared.store_id.clone(),
         stays_learner,
-        metadata: shared.metadata.lock().clone().unwrap_or_default(),
+        metadata: shared.metadata.lock().clone(),
         is_invited: invitation.is_some(),
     };
 

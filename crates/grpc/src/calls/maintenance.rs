@@ -120,12 +120,7 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
 
 /// Asks the leader to store this node's address and metadata, unless `row` already has them.
 async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()> {
-    let metadata = call
-        .shared
-        .metadata
-        .lock()
-        .clone()
-        .unwrap_or_else(|| row.metadata.clone());
+    let metadata = call.shared.metadata.lock().clone();
     if row.contact() == *identity.contact && row.metadata == metadata {
         return Ok(());
     }

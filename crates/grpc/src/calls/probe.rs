@@ -142,6 +142,8 @@ async fn probe(
     label: &str,
     receiver: u64,
 ) -> Result<ProbeResponse> {
+    shared.options.check_reaches(None)?;
+
     let identity = shared.identity.get();
     let request = ProbeRequest {
         header: identity.map(|identity| identity.header_to(receiver)),

@@ -27,7 +27,7 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
         ..call.clone()
     };
 
-    let no_work: QueryFunction = Box::new(|_, _| {});
+    let no_work: QueryFunction = Box::new(|_, _, _| {});
     let query = Arc::new(Mutex::new(Some(no_work)));
     match call.query_once(Consistency::Linearizable, &query).await {
         Ok(()) => {}
@@ -64,10 +64,23 @@ fn check_state(shared: &Shared) -> Result<()> {
         "its certificate has expired; renew it".to_owned()
     } else if let Some(reason) = unsettled_role(&view, own_id) {
         reason.to_owned()
+    } else if has_former_metadata(shared, &view, own_id) {
+        "it has not published its metadata yet".to_owned()
     } else {
         return Ok(());
     };
     Err(not_ready(shared, &reason))
+}
+
+/// Returns whether the members still see the metadata of an earlier start, such as the version of
+/// another build. A later call of `set_metadata` must not make a node unready, so it ends the check.
+fn has_former_metadata(shared: &Shared, view: &View, id: u64) -> bool {
+    let initial = &shared.options.metadata;
+    let is_published = view
+        .table
+        .row(id)
+        .is_some_and(|row| row.metadata == *initial);
+    !is_published && *shared.metadata.lock() == *initial
 }
 
 /// Returns the reason why the store with the Raft id `id` does not have its final role yet.

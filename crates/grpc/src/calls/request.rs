@@ -4,11 +4,13 @@
 //! 1. A command is retried only after an attempt without an effect, so it is applied at most once.
 //! 2. After an attempt with an unknown outcome, a request succeeds or its outcome stays unknown.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_rocks::RaftStore;
 use raft_rocks::raft::INVALID_ID;
 use tokio::time::{Instant, timeout};
 
@@ -25,6 +27,7 @@ use crate::members::plan::{contains, is_joint};
 use crate::members::table::ANY_NUMBER;
 use crate::net::connector::channel;
 use crate::shared::View;
+use crate::status::Phase;
 
 /// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends it.
 const FIRST_BACKOFF: Duration = Duration::from_millis(2);
@@ -110,6 +113,48 @@ impl Call {
         let query = Arc::new(Mutex::new(Some(function)));
         self.retry(Effect::Idempotent, || self.query_once(consistency, &query))
             .await
+    }
+
+    /// Waits until this node has applied `index`.
+    pub(crate) async fn wait_for_index(&self, index: u64) -> Result<()> {
+        let has_applied = |view: &View| {
+            let mut raft = view.raft.iter();
+            view.phase == Phase::Running && raft.any(|raft| raft.applied_index >= index)
+        };
+
+        let awaited = format!("the entry {index}");
+        let mut views = self.shared.view.subscribe();
+        self.wait(&awaited, async { drop(views.wait_for(has_applied).await) })
+            .await
+    }
+
+    /// Writes a backup with all commands that were acknowledged before the call to `dir`. The
+    /// deadline covers only the wait for these commands, and for an earlier backup.
+    pub(crate) async fn backup(&self, dir: PathBuf) -> Result<()> {
+        let backups = &self.shared.backups;
+        let turn = self.wait("an earlier backup", backups.stage()).await?;
+        let store = self.store_for_backup().await?;
+
+        let writing = self.shared.runtime.spawn_blocking(move || {
+            let result = store.backup(dir);
+
+            // The stop of the node waits for the turn, and then expects the store to be closed.
+            drop(store);
+            drop(turn);
+            result
+        });
+        match writing.await {
+            Ok(result) => Ok(result?),
+            Err(panic) => Err(Error::failed(panic.to_string())),
+        }
+    }
+
+    /// Returns the store once it has all acknowledged commands.
+    pub(crate) async fn store_for_backup(&self) -> Result<RaftStore> {
+        self.shared.backups.check_is_possible()?;
+        self.query(Consistency::Linearizable, Box::new(|_, _, _| {}))
+            .await?;
+        Ok(self.shared.storage()?.store().clone())
     }
 
     /// Waits for a snapshot of the current state, and returns its index.
@@ -199,6 +244,8 @@ impl Call {
 
     /// Asks an empty node once to join, with all members as its seeds.
     async fn invite_once(&self, member: &NewMember) -> Result<Invited> {
+        self.shared.options.check_reaches(None)?;
+
         let members = self.shared.status().members;
         let invitation = Invitation {
             cluster: self.shared.identity()?.cluster.clone(),

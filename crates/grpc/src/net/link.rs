@@ -1,8 +1,8 @@
-//! The stream of Raft messages to one node.
+//! The streams of Raft messages to one node.
 //!
-//! A link drops the messages that it cannot send, and the `DurableNode` repeats them. One stream
-//! carries all kinds, because the node limits its bytes in flight, and counts entries and chunks
-//! as heartbeats.
+//! A link drops the messages that it cannot send, and the `DurableNode` repeats them. It has two
+//! [lanes](Lane), so that no heartbeat waits behind a large command. Each has its own connection,
+//! because the streams of one connection would share the buffers of the kernel and of each proxy.
 //!
 //! A stream fails if its receiver refuses it, for instance because another node has that address by
 //! now, or returns no [receipt](super::frames) for too long. The next stream has a new connection.
@@ -31,12 +31,15 @@ use crate::generated::peer::{Contact, Empty, Frame, Header};
 
 /// The pings that a sender makes within the time for which it waits for a receipt.
 const PINGS_PER_TIMEOUT: u32 = 4;
+/// The capacity of the urgent lane, which is about 2,000 messages.
+const URGENT_QUEUE_BYTES: u32 = 1 << 20;
 /// The least time between two warnings about one receiver.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The settings that all links of a node share.
 pub(crate) struct LinkOptions {
     pub tls: Option<Tls>,
+    /// The capacity of the bulk lane.
     pub queue_bytes: u32,
     /// The time for which a link drops all messages after a failure.
     pub pause: Duration,
@@ -47,16 +50,31 @@ pub(crate) struct LinkOptions {
 /// A frame in a queue. The last one of an envelope has the reservation for all.
 type Queued = (Frame, Option<Reservation>);
 
-/// The queue and the stream of messages to one receiver.
-///
-/// Invariant: the queued messages stay within the budget, including those of a failed stream.
+/// The messages of one lane keep their order.
+#[derive(Clone, Copy)]
+pub(crate) enum Lane {
+    /// Small messages that may overtake the others.
+    Urgent,
+    /// Messages that can be large, and those that have to follow them.
+    Bulk,
+}
+
+/// The queues and the streams of messages to one receiver.
 pub(crate) struct Link {
     route: Arc<Route>,
+    urgent: Sender,
+    bulk: Sender,
+}
+
+/// The queue and the stream of one lane.
+///
+/// Invariant: the queued messages stay within the budget, including those of a failed stream.
+struct Sender {
     budget: Budget,
     stream: Option<Stream>,
 }
 
-/// The part of a link that its successive streams share.
+/// The part of a link that all its streams share.
 struct Route {
     options: Arc<LinkOptions>,
     header: Header,
@@ -81,8 +99,8 @@ impl Link {
         };
         Link {
             route: Arc::new(route),
-            budget: Budget::new(options.queue_bytes),
-            stream: None,
+            urgent: Sender::new(URGENT_QUEUE_BYTES),
+            bulk: Sender::new(options.queue_bytes),
         }
     }
 
@@ -90,17 +108,45 @@ impl Link {
         &self.route.receiver
     }
 
-    /// Opens a stream if there is none.
+    /// Opens the missing streams.
     pub(crate) fn connect(&mut self) {
-        self.stream
-            .get_or_insert_with(|| Stream::open(Arc::clone(&self.route)));
+        self.urgent.connect(&self.route);
+        self.bulk.connect(&self.route);
     }
 
-    /// Queues an envelope without blocking, and opens a stream if there is none. Drops the envelope
-    /// before encoding it if the queue is full or the stream has failed.
-    pub(crate) fn send(&mut self, envelope: &Envelope) {
+    /// Queues an envelope without blocking, and opens the missing streams. Drops the envelope
+    /// before encoding it if the queue of its lane is full or that stream has failed.
+    pub(crate) fn send(&mut self, envelope: &Envelope, lane: Lane) {
         self.connect();
 
+        match lane {
+            Lane::Urgent => self.urgent.send(envelope),
+            Lane::Bulk => self.bulk.send(envelope),
+        }
+    }
+
+    /// Returns whether the bulk stream has failed, which can have lost entries. Lets the next
+    /// message replace each failed stream.
+    pub(crate) fn take_failure(&mut self) -> bool {
+        self.urgent.take_failure();
+        self.bulk.take_failure()
+    }
+}
+
+impl Sender {
+    fn new(queue_bytes: u32) -> Sender {
+        Sender {
+            budget: Budget::new(queue_bytes),
+            stream: None,
+        }
+    }
+
+    fn connect(&mut self, route: &Arc<Route>) {
+        self.stream
+            .get_or_insert_with(|| Stream::open(Arc::clone(route)));
+    }
+
+    fn send(&self, envelope: &Envelope) {
         if let Some(stream) = &self.stream
             && !stream.queue.is_closed()
             && let Some(reservation) = self.budget.try_reserve(envelope.message().size() as usize)
@@ -117,8 +163,7 @@ impl Link {
         }
     }
 
-    /// Returns whether the stream has failed, and lets the next message open another one.
-    pub(crate) fn take_failure(&mut self) -> bool {
+    fn take_failure(&mut self) -> bool {
         self.stream
             .take_if(|stream| stream.task.is_finished())
             .is_some()
@@ -241,7 +286,7 @@ mod tests {
         message.set_msg_type(MessageType::MsgHeartbeat);
         let envelope = Envelope::from_plain("blue", message).unwrap();
         for _ in 0..100 {
-            link.send(&envelope);
+            link.send(&envelope, Lane::Bulk);
         }
         (link, listener)
     }
@@ -249,11 +294,11 @@ mod tests {
     #[tokio::test]
     async fn receiver_that_does_not_read_fills_the_queue_until_the_stream_fails() {
         let (mut link, _listener) = flooded_link(None);
-        assert!(link.budget.try_reserve(MESSAGE_BYTES).is_none());
+        assert!(link.bulk.budget.try_reserve(MESSAGE_BYTES).is_none());
 
         until("a failure", async || link.take_failure().then_some(())).await;
         until("an empty queue", async || {
-            link.budget.try_reserve(usize::MAX)
+            link.bulk.budget.try_reserve(usize::MAX)
         })
         .await;
     }
@@ -269,7 +314,7 @@ mod tests {
         let _ = timeout(DEADLINE, reading).await.unwrap();
 
         until("an empty queue", async || {
-            link.budget.try_reserve(usize::MAX)
+            link.bulk.budget.try_reserve(usize::MAX)
         })
         .await;
     }
@@ -290,7 +335,7 @@ mod tests {
             tokio::task::spawn_blocking(move || released.recv());
 
             let (link, listener) = flooded_link_with_timeout(None, silence_timeout);
-            let queue = &link.stream.as_ref().unwrap().queue;
+            let queue = &link.bulk.stream.as_ref().unwrap().queue;
             assert!(timeout(2 * silence_timeout, queue.closed()).await.is_err());
 
             drop(release);

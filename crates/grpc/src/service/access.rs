@@ -58,6 +58,8 @@ pub(super) fn check_operator<T>(shared: &Shared, request: &Request<T>) -> Result
 
 /// Refuses a client, and returns the number in a node's certificate, or `None` without TLS.
 pub(super) fn certified_number<T>(shared: &Shared, request: &Request<T>) -> Result<Option<u64>> {
+    shared.options.check_reaches(None)?;
+
     match authenticate(shared, request)? {
         Some(Party::Client) => Err(Error::denied(
             "the certificate belongs to a client, not to a node",
@@ -108,6 +110,7 @@ pub(super) fn check_sender<'a>(
         return Err(Error::invalid("the call names no sender"));
     };
     shared.options.check_address(&sender.address)?;
+    shared.options.check_reaches(Some(sender.number))?;
 
     if let Some(certified) = certified
         && certified != sender.number

@@ -8,6 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::{admit, check_operator};
 use super::convert::status_response;
+use crate::backup::sender;
 use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
@@ -34,6 +35,8 @@ pub(super) struct AdminService {
 
 #[tonic::async_trait]
 impl Admin for AdminService {
+    type BackupStream = sender::Parts;
+
     async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         check_operator(&self.shared, &request)?;
         Ok(Response::new(status_response(self.shared.status())))
@@ -91,6 +94,18 @@ impl Admin for AdminService {
     async fn snapshot(&self, request: Request<Empty>) -> RpcResult<SnapshotResponse> {
         let index = self.authorize(&request)?.snapshot().await?;
         Ok(Response::new(SnapshotResponse { index }))
+    }
+
+    async fn backup(&self, request: Request<Empty>) -> RpcResult<Self::BackupStream> {
+        let call = self.authorize(&request)?;
+        let staging = self.shared.backups.stage();
+        let staged = call.wait("an earlier backup", staging).await?;
+
+        let store = call.store_for_backup().await?;
+
+        // A node that has lagged knows only now whether the caller was removed.
+        check_operator(&self.shared, &request)?;
+        Ok(Response::new(sender::send(&self.shared, store, staged)))
     }
 
     async fn scrub(&self, request: Request<Empty>) -> RpcResult<Empty> {

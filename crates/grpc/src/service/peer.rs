@@ -251,13 +251,16 @@ impl PeerService {
         Ok(())
     }
 
-    /// Tells the node if the sender of an ended stream was its leader, and has ended too.
+    /// Tells the node if the sender of an ended stream may be its leader, and has ended too.
+    ///
+    /// A node without a leader needs the report as well. The sender has two streams, and the last
+    /// message of this one may be about to undo the report of the other one.
     async fn report_dead_leader(&self, sender: &Contact) {
-        let shared = &self.shared;
-        let was_leader = shared.leader_contact().as_ref() == Some(sender);
+        let leader = self.shared.leader_contact();
+        let may_lead = leader.is_none_or(|leader| leader == *sender);
 
-        if was_leader && refuses_connections(&sender.address).await {
-            log::info!("the leader, node {}, refuses connections", sender.number);
+        if may_lead && refuses_connections(&sender.address).await {
+            log::info!("node {} refuses connections", sender.number);
             self.report_dead(sender).await;
         }
     }
@@ -297,6 +300,7 @@ impl PeerService {
 
         // Check the sender for each message, because it can be removed or move while its stream is
         // open.
+        shared.options.check_reaches(Some(sender.number))?;
         shared.address_book.lock().accept(sender)?;
         let arrival = Arrival::Message(Box::new(envelope));
         shared.mailbox.push_arrival(arrival, reservation);

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use raft_rocks::node::{DurableNode, Envelope};
+use raft_rocks::node::Envelope;
 
+use super::commands::Commands;
 use super::membership::Reconciler;
 use super::peers::Peers;
 use super::requests::Requests;
+use super::timed::TimedNode;
 use crate::error::Result;
 use crate::machine::Machine;
 use crate::mailbox::{Arrival, Task};
@@ -16,29 +18,34 @@ use crate::net::rate_limited_log::RateLimitedLog;
 use crate::shared::{Shared, View, already_in_cluster};
 use crate::status::Phase;
 
-/// The time that one step may spend on starting tasks, and separately on running queries. The limit
-/// keeps a flood of either from delaying the Raft messages.
+/// The time that one step may spend on each of these: taking tasks, proposing commands, and running
+/// queries. The limit keeps a flood of any from delaying the Raft messages.
 const TIME_SLICE: Duration = Duration::from_millis(2);
+/// The time after which a step applies no further command. It is longer, because the commands of a
+/// step share one write.
+const APPLY_SLICE: Duration = Duration::from_millis(10);
 
 pub(super) struct EventLoop<M: Machine> {
     shared: Arc<Shared>,
-    /// Declared before `node`, so that it is dropped first and its callers are notified at once.
-    /// The drop of the node can wait for the disk.
+    /// These two are declared before `node`, so that they are dropped first and their callers are
+    /// notified at once. The drop of the node can wait for the disk.
+    commands: Commands,
     requests: Requests,
     reconciler: Reconciler,
     peers: Peers,
-    node: DurableNode<M>,
+    node: TimedNode<M>,
     /// Whether the store knew of corruption at the last tick.
     is_corrupt: bool,
     refused_messages: RateLimitedLog,
 }
 
 impl<M: Machine> EventLoop<M> {
-    pub(super) fn new(shared: &Arc<Shared>, mut node: DurableNode<M>) -> Result<Self> {
+    pub(super) fn new(shared: &Arc<Shared>, mut node: TimedNode<M>) -> Result<Self> {
         node.set_waker(Waker::from(Arc::clone(&shared.mailbox)));
 
         let mut event_loop = EventLoop {
             shared: Arc::clone(shared),
+            commands: Commands::new(shared),
             requests: Requests::new(shared),
             reconciler: Reconciler::new(shared),
             peers: Peers::new(shared),
@@ -70,23 +77,46 @@ impl<M: Machine> EventLoop<M> {
             }
 
             self.start_tasks()?;
-            let outcomes = self
-                .node
-                .handle_readies(|envelope| self.peers.send(envelope))?;
-            self.peers.send_due();
-
-            self.publish()?;
-            self.requests.end(outcomes, &self.node);
+            self.commands
+                .begin(&mut self.node, Instant::now() + TIME_SLICE)?;
+            self.handle_readies()?;
             self.requests
                 .run_queries(&self.node, Instant::now() + TIME_SLICE);
 
-            next_step = if self.requests.has_queries() {
+            let has_work = self.node.is_paused()
+                || self.requests.has_queries()
+                || self.commands.can_begin(&self.node);
+            next_step = if has_work {
                 Instant::now()
             } else {
                 let next_commit = self.peers.commit_delay.next_due();
                 next_tick.min(next_commit.unwrap_or(next_tick))
             };
         }
+        Ok(())
+    }
+
+    /// Lets the node write, send and apply, and responds to the requests that have ended.
+    fn handle_readies(&mut self) -> Result<()> {
+        let pause = Instant::now() + APPLY_SLICE;
+        let send = |envelope| self.peers.send(envelope);
+        let outcomes = self
+            .node
+            .handle_readies_until(send, || Instant::now() >= pause)?;
+        self.peers.send_due();
+
+        // A caller has to find the effect of its request in the status.
+        self.publish()?;
+
+        let now = Instant::now();
+        for (request, outcome) in outcomes {
+            if self.commands.has_begun(request) {
+                self.commands.end(request, outcome, now);
+            } else {
+                self.requests.end(request, outcome);
+            }
+        }
+        self.requests.end_waits(&self.node);
         Ok(())
     }
 
@@ -109,12 +139,13 @@ impl<M: Machine> EventLoop<M> {
         Ok(())
     }
 
-    /// Refreshes `is_corrupt`, and ticks the node, its links and the reconciler.
+    /// Refreshes `is_corrupt`, and ticks the node, its commands, its links and the reconciler.
     fn tick(&mut self) -> Result<()> {
         let health = self.node.storage().store().health();
         self.is_corrupt = !health.corruption.is_empty() || health.confirmed_corruption.is_some();
 
         self.node.tick();
+        self.commands.tick();
         self.peers.tick(|id| self.node.report_unreachable(id));
         self.reconciler.tick(&mut self.node)
     }
@@ -127,24 +158,28 @@ impl<M: Machine> EventLoop<M> {
             let node = &mut self.node;
             match task {
                 Task::Start { .. } => task.fail(already_in_cluster(&self.shared.options.address)),
-                Task::Propose {
-                    command,
-                    route,
-                    reply,
-                } => self.requests.start_command(node, command, route, reply)?,
+                Task::Propose(proposal) => self.commands.push(proposal),
                 Task::Lead {
                     action,
                     sender,
                     reply,
-                } => self
-                    .requests
-                    .start_action(node, &self.reconciler, action, &sender, reply)?,
+                } => {
+                    // A handover must not overtake the commands, which the node would then refuse.
+                    self.commands.begin(node, Instant::now() + TIME_SLICE)?;
+                    self.requests
+                        .start_action(node, &self.reconciler, action, &sender, reply)?;
+                }
                 Task::Query {
                     consistency,
                     query,
                     reply,
                 } => self.requests.start_query(node, consistency, query, reply),
                 Task::Snapshot { reply } => self.requests.start_snapshot(node, reply),
+                #[cfg(feature = "testing")]
+                Task::Compact { reply } => {
+                    node.compact_all()?;
+                    reply.send(Ok(()));
+                }
             }
 
             if Instant::now() >= deadline {

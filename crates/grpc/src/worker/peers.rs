@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_rocks::node::Envelope;
+use raft_rocks::raft::eraftpb::MessageType;
 
 use super::commit_delay::CommitDelay;
-use crate::net::link::{Link, LinkOptions};
+use crate::net::link::{Lane, Link, LinkOptions};
 use crate::shared::Shared;
 
-/// The capacity that each link's queue adds for small messages, such as heartbeats.
+/// The capacity that each link's queue adds for small messages, such as commit indexes.
 const SMALL_MESSAGES_BYTES: u64 = 1 << 20;
 
 /// Invariants, after each tick:
@@ -67,7 +68,7 @@ impl Peers {
     /// Queues an envelope on its receiver's link. Drops it if the receiver's address is unknown.
     fn queue(&mut self, envelope: &Envelope) {
         if let Some(link) = self.link_to(envelope.to()) {
-            link.send(envelope);
+            link.send(envelope, lane_of(envelope));
         }
     }
 
@@ -106,5 +107,21 @@ impl Peers {
 
         let receiver = self.shared.address_book.lock().contact(id)?;
         Some(vacant.insert(Link::new(&self.options, identity.header_to(id), receiver)))
+    }
+}
+
+/// Lets the messages pass that keep a leader in office, elect one, or confirm a read.
+fn lane_of(envelope: &Envelope) -> Lane {
+    match envelope.message().get_msg_type() {
+        MessageType::MsgHeartbeat
+        | MessageType::MsgHeartbeatResponse
+        | MessageType::MsgAppendResponse
+        | MessageType::MsgRequestPreVote
+        | MessageType::MsgRequestPreVoteResponse
+        | MessageType::MsgRequestVote
+        | MessageType::MsgRequestVoteResponse
+        | MessageType::MsgReadIndex
+        | MessageType::MsgReadIndexResp => Lane::Urgent,
+        _ => Lane::Bulk,
     }
 }

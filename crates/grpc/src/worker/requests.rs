@@ -1,4 +1,4 @@
-//! The requests that the node's thread has started.
+//! The requests other than commands that the node's thread has started.
 
 use std::any::Any;
 use std::collections::{HashMap, VecDeque};
@@ -6,16 +6,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use prost::Message as _;
 use raft_rocks::node::{DurableNode, Outcome, RequestId, Role};
 
 use super::membership::{self, Reconciler};
+use super::timed::TimedNode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::Contact;
 use crate::generated::peer::forward_request::Action;
 use crate::machine::Machine;
-use crate::mailbox::{AnyOutput, BEST_SUCCESSOR, Consistency, Query, Reply, Route};
+use crate::mailbox::{BEST_SUCCESSOR, Consistency, Query, Reply};
 use crate::members::plan::Change;
 use crate::shared::{Shared, no_leader};
 use crate::status::Phase;
@@ -31,7 +31,6 @@ struct Accepted {
 
 /// The caller of a request that the node has accepted.
 enum Pending {
-    Command(Reply<AnyOutput>),
     Action {
         table: Vec<u8>,
         reply: Reply<Vec<u8>>,
@@ -42,7 +41,6 @@ enum Pending {
 impl Pending {
     fn fail(self, error: Error) {
         match self {
-            Pending::Command(reply) => reply.send(Err(error)),
             Pending::Action { reply, .. } => reply.send(Err(error)),
             Pending::Read(_, reply) => reply.send(Err(error)),
         }
@@ -73,48 +71,8 @@ impl Requests {
         }
     }
 
-    /// Proposes a command. `reply` receives a refusal now, or the result when the request ends. An
-    /// error is also returned only if it has stopped the node.
-    pub(super) fn start_command(
-        &mut self,
-        node: &mut DurableNode<impl Machine>,
-        command: Bytes,
-        route: Route,
-        reply: Reply<AnyOutput>,
-    ) -> Result<()> {
-        match self.propose(node, command, route) {
-            Ok(request) => {
-                self.pending.insert(request, Pending::Command(reply));
-                Ok(())
-            }
-            Err(error) => refuse(reply, error),
-        }
-    }
-
-    fn propose(
-        &self,
-        node: &mut DurableNode<impl Machine>,
-        command: Bytes,
-        route: Route,
-    ) -> Result<RequestId> {
-        if route == Route::Redirect {
-            self.check_leads(node)?;
-        }
-        if let Some(reason) = &*self.shared.rival.lock() {
-            return Err(self.shared.takes_no_commands(reason));
-        }
-        Ok(node.propose(command)?)
-    }
-
-    fn check_leads(&self, node: &DurableNode<impl Machine>) -> Result<()> {
-        let own_id = self.shared.identity()?.contact.id;
-        if node.leader() != Some(own_id) {
-            return Err(Error::unavailable("the leader has changed"));
-        }
-        Ok(())
-    }
-
-    /// Starts an action on the leader, as `start_command` starts a command.
+    /// Starts an action on the leader. `reply` receives a refusal now, or the result when the
+    /// request ends. An error is also returned only if it has stopped the node.
     pub(super) fn start_action(
         &mut self,
         node: &mut DurableNode<impl Machine>,
@@ -123,9 +81,8 @@ impl Requests {
         sender: &Contact,
         reply: Reply<Vec<u8>>,
     ) -> Result<()> {
-        let accepted = self
-            .check_leads(node)
-            .and_then(|()| accept(node, reconciler, action, sender));
+        let accepted =
+            check_leads(&self.shared, node).and_then(|()| accept(node, reconciler, action, sender));
         let Accepted { request, table } = match accepted {
             Ok(accepted) => accepted,
             Err(error) if error.is_retryable() => {
@@ -199,42 +156,27 @@ impl Requests {
         self.snapshot_waiters.push((status.applied_index, reply));
     }
 
-    /// Responds to the requests that have ended and to the callers whose snapshot is stored. Queues
-    /// the queries whose commands are applied.
-    pub(super) fn end<M: Machine>(
-        &mut self,
-        outcomes: Vec<(RequestId, Outcome<M::Output>)>,
-        node: &DurableNode<M>,
-    ) {
-        for (request, outcome) in outcomes {
-            // No caller waits for the leader's own changes of the members.
-            let Some(pending) = self.pending.remove(&request) else {
-                continue;
-            };
+    /// Responds to the caller of a request that has ended, or queues its query.
+    pub(super) fn end<T>(&mut self, request: RequestId, outcome: Outcome<T>) {
+        // No caller waits for the leader's own changes of the members.
+        let Some(pending) = self.pending.remove(&request) else {
+            return;
+        };
 
-            match (outcome, pending) {
-                (Outcome::Applied(output), Pending::Command(reply)) => {
-                    reply.send(Ok(Box::new(output)))
-                }
-                (Outcome::Readable, Pending::Read(query, reply)) => {
-                    self.queries.push_back((query, reply))
-                }
-                (
-                    Outcome::MembersChanged | Outcome::HandedOver,
-                    Pending::Action { table, reply },
-                ) => reply.send(Ok(table)),
-                (Outcome::Refused(refusal), pending) => {
-                    pending.fail(Error::new(refusal.kind().into(), refusal.to_string()))
-                }
-                (Outcome::Dropped, pending) => {
-                    pending.fail(Error::unavailable("the request has reached no majority"))
-                }
-                (_, pending) => {
-                    pending.fail(Error::unknown("this node has not seen the request succeed"))
-                }
+        match (outcome, pending) {
+            (Outcome::Readable, Pending::Read(query, reply)) => {
+                self.queries.push_back((query, reply))
             }
+            (Outcome::MembersChanged | Outcome::HandedOver, Pending::Action { table, reply }) => {
+                reply.send(Ok(table))
+            }
+            (outcome, pending) => pending.fail(failure(outcome)),
         }
+    }
 
+    /// Responds to the callers whose snapshot is stored, and queues the queries whose commands are
+    /// applied.
+    pub(super) fn end_waits(&mut self, node: &DurableNode<impl Machine>) {
         if !self.leader_queries.is_empty() {
             self.queue_leader_queries(node.status().applied_index);
         }
@@ -270,7 +212,13 @@ impl Requests {
 
     /// Runs the queued queries until none is left or `deadline` has passed. A panic fails only its
     /// own query, because a query does not change the machine.
-    pub(super) fn run_queries(&mut self, node: &DurableNode<impl Machine>, deadline: Instant) {
+    pub(super) fn run_queries(&mut self, node: &TimedNode<impl Machine>, deadline: Instant) {
+        if self.queries.is_empty() {
+            return;
+        }
+
+        let timed = node.machine();
+        let index = timed.state_index(node.status().applied_index);
         while let Some((query, reply)) = self.queries.pop_front() {
             // The function is gone if its caller has given up, or an earlier attempt has run it.
             let function = query.upgrade().and_then(|query| query.lock().take());
@@ -278,7 +226,7 @@ impl Requests {
                 && !reply.is_abandoned()
             {
                 let result = catch_unwind(AssertUnwindSafe(|| {
-                    function(node.machine(), node.storage().store())
+                    function(&timed.machine, node.storage().store(), index)
                 }));
                 reply.send(match result {
                     Ok(()) => Ok(()),
@@ -325,8 +273,25 @@ fn accept(
     Ok(accepted)
 }
 
+pub(super) fn check_leads(shared: &Shared, node: &DurableNode<impl Machine>) -> Result<()> {
+    let own_id = shared.identity()?.contact.id;
+    if node.leader() != Some(own_id) {
+        return Err(Error::unavailable("the leader has changed"));
+    }
+    Ok(())
+}
+
+/// Returns the error for an outcome that is no success.
+pub(super) fn failure<T>(outcome: Outcome<T>) -> Error {
+    match outcome {
+        Outcome::Refused(refusal) => Error::new(refusal.kind().into(), refusal.to_string()),
+        Outcome::Dropped => Error::unavailable("the request has reached no majority"),
+        _ => Error::unknown("this node has not seen the request succeed"),
+    }
+}
+
 /// Tells a caller that its request has had no effect. Returns the error if it has stopped the node.
-fn refuse<T>(reply: Reply<T>, error: Error) -> Result<()> {
+pub(super) fn refuse<T>(reply: Reply<T>, error: Error) -> Result<()> {
     if error.store_error().is_some_and(raft_rocks::Error::is_fatal) {
         reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
         return Err(error);

@@ -17,6 +17,7 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
+use super::timed::{Timed, TimedNode};
 use crate::calls::vacancy::check_none_runs;
 use crate::error::{Error, Result};
 use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
@@ -136,7 +137,7 @@ pub(super) fn begin<M: Machine>(
             let node = DurableNode::bootstrap(
                 storage,
                 membership.initial_config(shared),
-                machine,
+                Timed::new(machine),
                 &voters,
             )?;
             membership.into_event_loop(shared, node)
@@ -145,7 +146,7 @@ pub(super) fn begin<M: Machine>(
             let membership = Membership::from_record(cluster, record);
             membership.store(&storage)?;
 
-            let node = DurableNode::join(storage, membership.config(shared), machine)?;
+            let node = DurableNode::join(storage, membership.config(shared), Timed::new(machine))?;
             membership.into_event_loop(shared, node)
         }
         Start::ConfirmMove => match Membership::load(&storage)? {
@@ -269,13 +270,6 @@ fn force_new_cluster<M: Machine>(
     let former_number = former.as_ref().map(|former| former.contact.number);
     let number = shared.options.number.or(former_number).unwrap_or(1);
 
-    // Keep the metadata that this number has published, unless the options have new ones.
-    if let Some(former) = &former
-        && let Some(row) = former.table.rows.iter().rfind(|row| row.number == number)
-    {
-        shared.metadata.lock().get_or_insert(row.metadata.clone());
-    }
-
     let was_removed = match &former {
         Some(former) => former.was_removed(&storage)?,
         None => false,
@@ -293,7 +287,7 @@ fn force_new_cluster<M: Machine>(
 
     let config = membership.initial_config(shared);
     let min_index = index_by_clock(shared, &storage);
-    let node = DurableNode::force_new_cluster(storage, config, machine, min_index)?;
+    let node = DurableNode::force_new_cluster(storage, config, Timed::new(machine), min_index)?;
     membership.into_event_loop(shared, node)
 }
 
@@ -346,7 +340,7 @@ impl Membership {
     fn for_new_cluster(shared: &Shared, number: u64, retired_numbers: Vec<u64>) -> Result<Self> {
         let join = Join {
             store_id: shared.store_id.clone(),
-            metadata: shared.metadata.lock().clone().unwrap_or_default(),
+            metadata: shared.metadata.lock().clone(),
             ..Join::default()
         };
         let mut table = MemberTable {
@@ -447,7 +441,7 @@ impl Membership {
         let was_forced =
             stored_node(&storage)?.is_some_and(|node| node.has_incomplete_forced_start);
 
-        let node = match DurableNode::restart(storage, self.config(shared), machine) {
+        let node = match DurableNode::restart(storage, self.config(shared), Timed::new(machine)) {
             Ok(node) => node,
             Err(error) if was_forced && error.kind() == raft_rocks::ErrorKind::InvalidInput => {
                 let advice = self.as_survivor(shared).advice();
@@ -470,7 +464,7 @@ impl Membership {
     fn into_event_loop<M: Machine>(
         self,
         shared: &Arc<Shared>,
-        node: DurableNode<M>,
+        node: TimedNode<M>,
     ) -> Result<Box<EventLoop<M>>> {
         let Membership {
             cluster,

@@ -22,7 +22,7 @@ use crate::steady::{assert_fails, in_time, single, steady};
 pub async fn connect<M: Machine + Default>(cluster: &Cluster<M>, number: u64) -> AdminClient {
     let tls = cluster.tls(Party::Client);
     let attempt = async || {
-        AdminClient::connect(&cluster.addresses[&number], tls.as_ref())
+        AdminClient::connect(&cluster.address(number), tls.as_ref())
             .await
             .ok()
     };
@@ -53,7 +53,7 @@ async fn client_forms_changes_and_shrinks_a_cluster() {
         first.add(NewMember::voter(second.address())).await.unwrap(),
         2
     );
-    let third = NewMember::learner(&cluster.addresses[&3]);
+    let third = NewMember::learner(cluster.address(3));
     assert_fails(
         second.add(third.clone().number(4)).await,
         ErrorKind::InvalidInput,
@@ -101,7 +101,7 @@ async fn remote_status_has_the_members_the_indexes_and_the_clock() {
     assert_eq!(raft.applied_index, snapshot_index);
 
     let follower = &status.members[1];
-    assert_eq!(follower.address, cluster.addresses[&2]);
+    assert_eq!(follower.address, cluster.address(2));
     assert!(follower.is_voter);
     assert!(follower.progress.unwrap().is_live);
 }
@@ -109,8 +109,8 @@ async fn remote_status_has_the_members_the_indexes_and_the_clock() {
 #[tokio::test]
 async fn client_confirms_a_move() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
-    cluster.addresses.insert(2, new_address());
+    cluster.kill(2).await;
+    cluster.set_address(2, new_address());
     cluster.start(2).await;
 
     let client = connect(&cluster, 2).await;
@@ -222,7 +222,7 @@ async fn node_without_a_leader_supplies_entries_to_its_own_cluster() {
     for command in [&large, &large, &large, "last"] {
         cluster.node(1).propose(command).await.unwrap();
     }
-    cluster.stop(1).await;
+    cluster.kill(1).await;
 
     tamper(&cluster.dir(1), |records| {
         for (key, _) in records.entries(0).unwrap().iter().rev().skip(1).take(3) {
@@ -240,7 +240,7 @@ async fn node_without_a_leader_supplies_entries_to_its_own_cluster() {
             foreign_nodes += u32::from(matches!(error, SupplyError::ForeignCluster(_)))
         };
         let fetched = fetch_entries(
-            &cluster.seeds,
+            &cluster.seeds(),
             tls.as_ref(),
             cluster_id,
             corrupt.clone(),

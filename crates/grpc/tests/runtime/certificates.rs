@@ -13,8 +13,9 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 
 use crate::admin::connect;
-use crate::cluster::{Cluster, new_address};
+use crate::cluster::{new_address, prepared};
 use crate::logging::{OwnLines, warning};
+use crate::operator::bare_options;
 use crate::own_server::serve;
 use crate::steady::{assert_fails, form, steady};
 
@@ -83,8 +84,8 @@ async fn refusal(address: &str, tls: ClientTlsConfig) -> Status {
 #[tokio::test]
 async fn certificate_of_another_authority_or_cluster_is_refused() {
     let cluster = steady(1).with_tls().formed().await;
-    let address = &cluster.addresses[&1];
-    let blue = cluster.authority.as_ref().unwrap();
+    let address = &cluster.address(1);
+    let blue = cluster.authority().unwrap();
     let impostor = Authority::new("blue").unwrap();
 
     let distrusting = issue(blue, Party::Client, &[&impostor]);
@@ -118,7 +119,7 @@ async fn certificate_of_another_authority_or_cluster_is_refused() {
 async fn joiner_without_a_certificate_of_the_authority_stays_out_and_is_logged() {
     let mut cluster = steady(1).with_tls().formed().await;
     let lines = OwnLines::record();
-    let blue = cluster.authority.as_ref().unwrap();
+    let blue = cluster.authority().unwrap();
     let impostor = Authority::new("blue").unwrap();
     let forged = issue(&impostor, Party::Node(2), &[blue]);
 
@@ -134,7 +135,9 @@ async fn nodes_take_their_numbers_from_their_certificates() {
     let mut cluster = steady(1).with_tls();
     for number in [1, 7] {
         let tls = cluster.tls(Party::Node(number)).unwrap();
-        let options = cluster.bare_options(number).seeds(&cluster.seeds).tls(tls);
+        let options = bare_options(&cluster, number)
+            .seeds(cluster.seeds())
+            .tls(tls);
         cluster.start_with(number, options).await;
     }
 
@@ -154,8 +157,8 @@ async fn node_verifies_callers_that_the_server_of_the_application_admits() {
         };
         let node = cluster.start_with(1, options).await;
 
-        let address = &cluster.addresses[&1];
-        let blue = cluster.authority.as_ref().unwrap();
+        let address = &cluster.address(1);
+        let blue = cluster.authority().unwrap();
         let further = Authority::new("blue").unwrap();
         let tls = issue(blue, Party::Node(1), &[blue, &further]).server_config();
         serve(&node, Some(tls.client_auth_optional(true)));
@@ -187,7 +190,7 @@ async fn renewal_applies_to_new_connections_unless_it_is_invalid() {
     cluster
         .start_with(1, cluster.options(1).tls(tls.clone()))
         .await;
-    let old = cluster.authority.as_ref().unwrap();
+    let old = cluster.authority().unwrap();
     let new = Authority::new("blue").unwrap();
 
     assert!(!tls.renew(&tls).unwrap());
@@ -204,7 +207,7 @@ async fn renewal_applies_to_new_connections_unless_it_is_invalid() {
         .await
         .unwrap_err();
 
-    cluster.authority = Some(new);
+    cluster.set_authority(new);
     connect(&cluster, 1).await;
 }
 
@@ -235,7 +238,7 @@ async fn follower_forwards_with_its_renewed_certificate() {
 /// Regression: only the server read its files again, so a restart was needed after each renewal.
 #[tokio::test]
 async fn node_and_client_follow_their_files_and_ignore_bad_ones() {
-    let mut cluster: Cluster = Cluster::new(1);
+    let mut cluster = prepared(1);
     let old = Authority::new("blue").unwrap();
     let new = Authority::new("blue").unwrap();
     let [node_dir, client_dir] = [scratch().unwrap(), scratch().unwrap()];
@@ -243,7 +246,7 @@ async fn node_and_client_follow_their_files_and_ignore_bad_ones() {
     let node_files = write_files(node_dir.path(), &old, Party::Node(1));
     let options = cluster.options(1).tls(read_files(&node_files));
     cluster.start_with(1, options.clone()).await;
-    let address = cluster.addresses[&1].clone();
+    let address = cluster.address(1);
 
     let [_, certificate, _] = &node_files;
     fs::write(certificate, "half-written").unwrap();
@@ -261,7 +264,7 @@ async fn node_and_client_follow_their_files_and_ignore_bad_ones() {
 
     // The restart ends the connection of the client.
     write_files(client_dir.path(), &new, Party::Client);
-    cluster.stop(1).await;
+    cluster.kill(1).await;
     cluster.start_with(1, options).await;
     until("a status", async || client.status().await.ok()).await;
 }
@@ -270,13 +273,13 @@ async fn node_and_client_follow_their_files_and_ignore_bad_ones() {
 async fn status_and_log_announce_the_expiry() {
     let mut cluster = steady(1).with_tls();
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs() / HOUR.as_secs();
-    let authority = cluster.authority.as_ref().unwrap();
+    let authority = cluster.authority().unwrap();
     let tls = issue_for_hours(authority, now - 95..now + 5);
     let renewed = issue_for_hours(authority, now..now + 100);
 
     let options = cluster.options(1).tls(tls.clone());
     let node = cluster.start_with(1, options).await;
-    warning(&cluster.addresses[&1], "expires in").await;
+    warning(&cluster.address(1), "expires in").await;
     let expiry = HOUR * (now + 5) as u32;
     assert_eq!(node.status().certificate_expiry, Some(UNIX_EPOCH + expiry));
 
@@ -289,12 +292,12 @@ async fn status_and_log_announce_the_expiry() {
 #[tokio::test]
 async fn node_with_an_expired_certificate_is_not_ready() {
     let mut cluster = steady(1).with_tls();
-    let expired = issue_for_hours(cluster.authority.as_ref().unwrap(), 1..2);
+    let expired = issue_for_hours(cluster.authority().unwrap(), 1..2);
     let options = cluster.options(1).tls(expired);
     let node = cluster.start_with(1, options).await;
     node.init().await.unwrap();
 
-    warning(&cluster.addresses[&1], "has expired").await;
+    warning(&cluster.address(1), "has expired").await;
     assert_fails(
         node.check_ready().await,
         ErrorKind::Unavailable,

@@ -8,7 +8,7 @@ use raft_rocks_grpc::{Consistency, ErrorKind};
 use raft_rocks_testkit::until;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{customize, prepared, wait_for};
 use crate::echo::{Echo, patterned};
 use crate::machine::{COUNTS, count};
 use crate::steady::{
@@ -36,13 +36,15 @@ async fn voters_and_learners_forward_commands() {
 #[tokio::test]
 async fn redirect_names_the_leader_and_has_no_effect() {
     let mut cluster = steady(2);
-    cluster.customize = |options| without_elections(options).metadata("port 80");
+    customize(&mut cluster, |options| {
+        without_elections(options).metadata("port 80")
+    });
     let cluster = cluster.formed().await;
 
     let redirect = cluster.node(2).propose_or_redirect("x").await;
     let error = assert_fails(redirect, ErrorKind::NotLeader, "ask node 1");
     let leader = error.leader().unwrap();
-    assert_eq!(leader.address, cluster.addresses[&1]);
+    assert_eq!(leader.address, cluster.address(1));
     assert_eq!(leader.metadata, b"port 80");
 
     assert_eq!(cluster.node(1).propose_or_redirect("x").await.unwrap(), 1);
@@ -65,7 +67,7 @@ async fn command_without_effect_is_repeated_until_its_deadline() {
 #[tokio::test]
 async fn command_has_no_effect_once_the_only_leader_refuses_connections() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(1).await;
+    cluster.kill(1).await;
     let follower = cluster.node(2).with_timeout(SHORT);
     wait_for(&follower, |status| status.leader.is_none()).await;
 
@@ -84,7 +86,7 @@ async fn commands_are_applied_once_during_handovers() {
     let mut proposals = JoinSet::new();
 
     for successor in [2, 3, 1] {
-        for node in cluster.nodes.values().cycle().take(30) {
+        for node in cluster.nodes().values().cycle().take(30) {
             let node = node.clone();
             proposals.spawn(async move { node.propose("x").await.unwrap() });
         }
@@ -101,7 +103,7 @@ async fn commands_are_applied_once_during_handovers() {
 async fn dropped_proposals_do_not_disturb_the_others() {
     let cluster = steady(2).formed().await;
 
-    for (number, node) in &cluster.nodes {
+    for (number, node) in cluster.nodes() {
         let gate = hang(cluster.node(1)).await;
         let kept = begin(node.propose("kept"));
         let commands = Vec::from_iter((0..100).map(|i| format!("{number}/{i}")));
@@ -149,7 +151,7 @@ fn forwarding_does_not_depend_on_the_runtime_of_an_earlier_caller() {
 async fn check_of_the_leader_changes_or_rejects_commands() {
     let cluster = steady_of::<Echo>(2).formed().await;
 
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         for (command, kind, reason) in [
             ("reject", ErrorKind::Rejected, "not today"),
             ("reject at length", ErrorKind::Rejected, "🦀\n"),
@@ -259,8 +261,8 @@ async fn handover_needs_a_leader_and_another_voter() {
 
 #[tokio::test]
 async fn refused_handover_names_the_silent_member() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
-    cluster.stop(3).await;
+    let mut cluster = prepared(3).formed().await;
+    cluster.kill(3).await;
     let node = cluster.node(1).with_timeout(SHORT);
 
     until("the reason", async || {

@@ -7,7 +7,7 @@ use raft_rocks_grpc::{Consistency, ErrorKind};
 
 use crate::cluster::{Cluster, wait_for};
 use crate::machine::{COUNTS, count};
-use crate::operator::REMEDY;
+use crate::operator::{REMEDY, end_of};
 use crate::steady::{assert_fails, steady};
 
 /// Returns a cluster of three in which node 3 has the row "x" in a corrupt SST file.
@@ -52,7 +52,7 @@ async fn command_on_a_corrupt_row_stops_the_node_with_advice_that_works() {
 
     assert_eq!(cluster.node(1).propose("x").await.unwrap(), 2);
 
-    assert_fails(cluster.end_of(3).await, ErrorKind::Corruption, REMEDY);
+    assert_fails(end_of(&mut cluster, 3).await, ErrorKind::Corruption, REMEDY);
     std::fs::rename(cluster.dir(3), cluster.dir(9)).unwrap();
     assert_eq!(count(&cluster.start(3).await, "x").await, 2);
 }

@@ -5,7 +5,7 @@ use raft_rocks_grpc::{ErrorKind, Node};
 
 use crate::cluster::Cluster;
 use crate::machine::{Counter, count};
-use crate::operator::write;
+use crate::operator::{end_of, write};
 use crate::steady::{assert_fails, steady_of};
 
 /// An earlier version of the [`Counter`], with two bugs.
@@ -40,7 +40,7 @@ async fn failed_forced_start_leaves_the_store_in_its_cluster() {
         let status = node.status();
         let index = format!("index {}", status.raft.unwrap().last_index + 1);
         node.propose(command).await.unwrap_err();
-        assert_fails(cluster.end_of(1).await, ErrorKind::Failed, &index);
+        assert_fails(end_of(&mut cluster, 1).await, ErrorKind::Failed, &index);
 
         let former = status.cluster.unwrap();
         let forcing = cluster.options(1).force_new_cluster(format!("{former}/1"));

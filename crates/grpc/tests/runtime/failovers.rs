@@ -8,7 +8,7 @@ use raft_rocks_grpc::{Error, ErrorKind, Node, Options};
 use raft_rocks_testkit::{DEADLINE, until};
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, fast_options, wait_for};
+use crate::cluster::{customize, fast_options, prepared, wait_for};
 use crate::machine::{Counter, count};
 use crate::steady::{assert_fails, begin, hang, in_time, steady};
 
@@ -63,14 +63,14 @@ impl Writers {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_of_a_follower_outlast_a_stop_of_the_leader() {
-    let mut cluster: Cluster = Cluster::new(3);
-    cluster.customize = without_timeouts;
+    let mut cluster = prepared(3);
+    customize(&mut cluster, without_timeouts);
     let mut cluster = cluster.formed().await;
     let mut writers = Writers::default();
     writers.add(cluster.node(3));
     writers.wait_for_progress().await;
 
-    cluster.stop(1).await;
+    cluster.kill(1).await;
     writers.wait_for_progress().await;
 
     // The count needs a majority after the stop of the writers.
@@ -87,7 +87,7 @@ async fn commands_of_a_follower_outlast_a_stop_of_the_leader() {
 async fn rolling_shutdowns_under_load_leave_no_outcome_unknown() {
     let mut cluster = steady(3).formed().await;
     let mut writers = Writers::default();
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         writers.add(node);
     }
 
@@ -151,7 +151,7 @@ async fn new_leader_ends_the_back_off_of_a_waiting_command() {
 
 #[tokio::test]
 async fn command_for_a_hanging_leader_is_applied_once_by_its_successor() {
-    let cluster: Cluster = Cluster::new(3).formed().await;
+    let cluster = prepared(3).formed().await;
     let leader = cluster.leader().await;
     let follower = cluster.node(leader % 3 + 1);
 
@@ -168,9 +168,9 @@ async fn command_for_a_hanging_leader_is_applied_once_by_its_successor() {
 
 #[tokio::test]
 async fn hanging_node_refuses_commands_at_once() {
-    let cluster: Cluster = Cluster::new(3).formed().await;
+    let cluster = prepared(3).formed().await;
 
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         let gate = hang(node).await;
         wait_for(node, |status| status.disk_wait > Duration::from_millis(500)).await;
 

@@ -9,10 +9,13 @@ use raft_rocks_grpc::{Error, ErrorKind, NewMember, Node, Options, Party, Phase, 
 use raft_rocks_testkit::{small_files, until, until_blocking};
 
 use crate::certificates::issue_for_hours;
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{Cluster, customize, prepared, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
-use crate::operator::{REMEDY, SHORT_TIMEOUT, has, wait_until_ready, write};
+use crate::operator::{
+    REMEDY, SHORT_TIMEOUT, attempt_start, bare_options, end_of, has, join_as_learner, kill_all,
+    wait_for_removal, wait_until_ready, write,
+};
 use crate::steady::{assert_fails, steady};
 
 /// Returns the options that let the node `survivor` replace the cluster `former`.
@@ -43,14 +46,14 @@ fn last_index(node: &Node<Counter>) -> u64 {
 
 /// Backs up node 1 of a cluster of `size` after the command "x", and deletes all directories.
 /// Returns the id of that cluster.
-async fn lose_all_but_a_backup(size: usize) -> (Cluster, String) {
+async fn lose_all_but_a_backup(size: u64) -> (Cluster, String) {
     let mut cluster = steady(size).formed().await;
     let node = cluster.node(1);
     let former = id_of(node);
     write(node, "x").await;
-    node.store().unwrap().backup(cluster.dir(9)).unwrap();
+    node.backup(cluster.dir(9)).await.unwrap();
 
-    for number in 1..=size as u64 {
+    for number in 1..=size {
         cluster.wipe(number).await;
     }
     (cluster, former)
@@ -87,39 +90,39 @@ async fn forced_cluster_admits_former_members_only_empty_and_not_if_removed() {
     cluster.node(2).remove(4).await.unwrap();
     write(cluster.node(1), "x").await;
     assert!(has(cluster.node(2), "x").await);
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
 
-    cluster.customize = |options| options;
+    customize(&mut cluster, |options| options);
     force(&mut cluster, 2, &former).await;
     cluster.start(3).await;
-    warning(&cluster.addresses[&2], "belongs to another cluster").await;
+    warning(&cluster.address(2), "belongs to another cluster").await;
 
     cluster.wipe(3).await;
     assert!(has(&cluster.start(3).await, "x").await);
     cluster.start(4).await;
-    warning(&cluster.addresses[&4], "was removed").await;
+    warning(&cluster.address(4), "was removed").await;
 
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     cluster.start(2).await;
     cluster.wait_for_voters(&[2, 3]).await;
 }
 
 #[tokio::test]
 async fn replacement_of_a_sole_voter_is_told_to_force_a_cluster_on_the_learner() {
-    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    let mut cluster = prepared(1).formed().await;
     let former = id_of(cluster.node(1));
     write(cluster.node(1), "x").await;
-    assert!(has(&cluster.join_as_learner(2).await, "x").await);
+    assert!(has(&join_as_learner(&mut cluster, 2).await, "x").await);
     cluster.wipe(1).await;
     wait_for(cluster.node(2), |status| status.leader.is_none()).await;
 
-    cluster.seeds.push(cluster.addresses[&2].clone());
+    cluster.set_seeds([1, 2].map(|number| cluster.address(number)));
     let node = cluster.start(1).await;
     let advice = format!("force_new_cluster {former}/");
-    warning(&cluster.addresses[&1], &advice).await;
+    warning(&cluster.address(1), &advice).await;
     assert_eq!(node.status().phase, Phase::Empty);
 
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     force(&mut cluster, 2, &former).await;
     assert!(has(&node, "x").await);
 }
@@ -127,11 +130,11 @@ async fn replacement_of_a_sole_voter_is_told_to_force_a_cluster_on_the_learner()
 /// Regression: each node with the forgotten flag formed a writable cluster at its next restart.
 #[tokio::test]
 async fn all_nodes_can_get_and_keep_the_option() {
-    let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
+    let mut cluster = prepared(3).with_tls().formed().await;
     let former = id_of(cluster.node(1));
     write(cluster.node(2), "x").await;
     assert!(has(cluster.node(2), "x").await);
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
 
     let refused = attempt(&cluster, 1, forcing(&cluster, 1, &former, 2)).await;
     assert_fails(refused, ErrorKind::InvalidInput, "by that of node 2");
@@ -145,7 +148,7 @@ async fn all_nodes_can_get_and_keep_the_option() {
 
     // A restart of each node, and the loss of the survivor's volume.
     for (number, is_wiped) in [(1, false), (2, false), (3, false), (2, true)] {
-        cluster.stop(number).await;
+        cluster.kill(number).await;
         if is_wiped {
             fs::remove_dir_all(cluster.dir(number)).unwrap();
         }
@@ -162,15 +165,15 @@ async fn all_nodes_can_get_and_keep_the_option() {
 /// succeeded during the restart of another member. The second round has no seeds to ask.
 #[tokio::test]
 async fn survivor_refuses_while_another_member_runs() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let mut cluster = prepared(3).formed().await;
     let former = id_of(cluster.node(1));
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
     cluster.start(2).await;
 
     let options = forcing(&cluster, 1, &former, 1);
     for options in [options.clone(), options.seeds([""; 0])] {
         let refused = attempt(&cluster, 1, options).await;
-        assert_fails(refused, ErrorKind::AlreadyExists, &cluster.addresses[&2]);
+        assert_fails(refused, ErrorKind::AlreadyExists, &cluster.address(2));
     }
 
     let node = cluster.start(1).await;
@@ -187,9 +190,9 @@ async fn empty_node_with_the_option_stays_out_of_the_former_cluster() {
 
     let options = forcing(&cluster, 3, &former, 3);
     let node = cluster.start_with(3, options).await;
-    warning(&cluster.addresses[&3], "remove the option").await;
+    warning(&cluster.address(3), "remove the option").await;
 
-    let invited = NewMember::voter(&cluster.addresses[&3]);
+    let invited = NewMember::voter(cluster.address(3));
     let added = cluster.node(1).add(invited).await;
     assert_fails(added, ErrorKind::InvalidInput, "remove the option");
     assert_eq!(node.status().phase, Phase::Empty);
@@ -200,7 +203,7 @@ async fn empty_node_with_the_option_stays_out_of_the_former_cluster() {
 async fn survivor_refuses_if_it_cannot_ask_its_seeds() {
     let mut cluster = steady(2).with_tls().formed().await;
     let former = id_of(cluster.node(1));
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     let options = forcing(&cluster, 2, &former, 2);
 
     let foreign = Authority::new("blue").unwrap().issue_tls(Party::Node(2));
@@ -208,13 +211,14 @@ async fn survivor_refuses_if_it_cannot_ask_its_seeds() {
     assert_fails(refused, ErrorKind::Unavailable, "correct the certificates");
 
     // With an expired certificate, the node could see a closed connection as well.
-    cluster.stop(1).await;
-    let expired = issue_for_hours(cluster.authority.as_ref().unwrap(), 1..2);
+    cluster.kill(1).await;
+    let expired = issue_for_hours(cluster.authority().unwrap(), 1..2);
     let refused = attempt(&cluster, 1, forcing(&cluster, 1, &former, 1).tls(expired)).await;
     assert_fails(refused, ErrorKind::Unavailable, "this node's certificate");
 
-    let listen = cluster.addresses.insert(2, "db-2.invalid:7482".into());
-    let nameless = forcing(&cluster, 2, &former, 2).listen_on(listen.unwrap());
+    let listen = cluster.address(2);
+    cluster.set_address(2, "db-2.invalid:7482");
+    let nameless = forcing(&cluster, 2, &former, 2).listen_on(listen);
     let refused = attempt(&cluster, 2, nameless).await;
     assert_fails(refused, ErrorKind::Unavailable, "once names resolve");
 }
@@ -223,9 +227,9 @@ async fn survivor_refuses_if_it_cannot_ask_its_seeds() {
 /// name proved nothing, because it needed no name server.
 #[tokio::test]
 async fn survivor_tells_a_failed_resolver_from_the_name_of_a_lost_node() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let mut cluster = prepared(3).formed().await;
     let former = id_of(cluster.node(1));
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
 
     let seed = "localhost:1";
     let options = forcing(&cluster, 1, &former, 1).seeds([seed]);
@@ -240,20 +244,20 @@ async fn survivor_tells_a_failed_resolver_from_the_name_of_a_lost_node() {
 /// Regression: if the named survivor was empty, the log advised `init`, which abandoned the data.
 #[tokio::test]
 async fn empty_survivor_asks_for_its_data_and_refuses_init() {
-    let mut cluster: Cluster = Cluster::new(2);
+    let mut cluster = prepared(2);
     let options = forcing(&cluster, 1, "lost", 1);
     let node = cluster.start_with(1, options).await;
 
-    warning(&cluster.addresses[&1], "or a restored backup").await;
+    warning(&cluster.address(1), "or a restored backup").await;
     assert_fails(node.init().await, ErrorKind::InvalidInput, "abandon");
 }
 
 /// Regression: both clusters were ready, and accepted commands.
 #[tokio::test]
 async fn survivor_does_not_serve_while_the_former_majority_works_again() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let mut cluster = prepared(3).formed().await;
     let former = id_of(cluster.node(1));
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
     let survivor = force(&mut cluster, 1, &former).await;
     wait_until_ready(&survivor).await;
 
@@ -270,8 +274,8 @@ async fn survivor_does_not_serve_while_the_former_majority_works_again() {
     })
     .await;
 
-    cluster.stop(2).await;
-    cluster.stop(3).await;
+    cluster.kill(2).await;
+    cluster.kill(3).await;
     wait_until_ready(&survivor).await;
     write(&survivor, "x").await;
 }
@@ -281,7 +285,7 @@ async fn backup_of_any_member_names_the_option_and_serves_only_the_survivor() {
     let (mut cluster, former) = lose_all_but_a_backup(2).await;
     for number in [1, 2] {
         restore(&cluster, number);
-        let refused = cluster.attempt_start(number).await;
+        let refused = attempt_start(&cluster, number).await;
         let value = format!("force_new_cluster {former}/{number}");
         assert_fails(refused, ErrorKind::InvalidInput, &value);
     }
@@ -293,7 +297,7 @@ async fn backup_of_any_member_names_the_option_and_serves_only_the_survivor() {
     let nameless = attempt(
         &cluster,
         2,
-        cluster.bare_options(2).force_new_cluster(value),
+        bare_options(&cluster, 2).force_new_cluster(value),
     )
     .await;
     assert_fails(
@@ -342,7 +346,7 @@ async fn each_restore_of_a_backup_continues_above_all_earlier_indexes() {
 async fn log_beyond_the_clock_continues_with_a_warning() {
     const FUTURE_INDEX: u64 = 1 << 60;
 
-    let mut cluster: Cluster = Cluster::new(1);
+    let mut cluster = prepared(1);
     let config = |name| NodeConfig::new(name, 1);
     let first = DurableNode::bootstrap(open_storage(&cluster), config("a"), Counter, &[1]);
     apply_and_close(first.unwrap(), "x");
@@ -351,12 +355,12 @@ async fn log_beyond_the_clock_continues_with_a_warning() {
     apply_and_close(second.unwrap(), "x");
 
     assert!(last_index(&force(&mut cluster, 1, "b").await) > FUTURE_INDEX);
-    warning(&cluster.addresses[&1], "check the clock").await;
+    warning(&cluster.address(1), "check the clock").await;
 }
 
 #[tokio::test]
 async fn malformed_option_is_refused() {
-    let cluster: Cluster = Cluster::new(1);
+    let cluster = prepared(1);
     for value in ["", "blue", "blue/", "blue/0", "blue/x"] {
         let result = attempt(&cluster, 1, cluster.options(1).force_new_cluster(value)).await;
         assert_fails(result, ErrorKind::InvalidInput, "CLUSTER/NUMBER");
@@ -366,7 +370,7 @@ async fn malformed_option_is_refused() {
 
 #[tokio::test]
 async fn store_passes_between_a_bare_node_and_the_runtime() {
-    let mut cluster: Cluster = Cluster::new(1);
+    let mut cluster = prepared(1);
     let bare = DurableNode::bootstrap(
         open_storage(&cluster),
         NodeConfig::new("bare", 7),
@@ -376,14 +380,14 @@ async fn store_passes_between_a_bare_node_and_the_runtime() {
     apply_and_close(bare.unwrap(), "x");
 
     assert_fails(
-        cluster.attempt_start(1).await,
+        attempt_start(&cluster, 1).await,
         ErrorKind::InvalidInput,
         "force_new_cluster bare/1",
     );
     let node = force(&mut cluster, 1, "bare").await;
     assert_eq!(node.propose("x").await.unwrap(), 2);
     drop(node);
-    cluster.stop(1).await;
+    cluster.kill(1).await;
 
     let storage = open_storage(&cluster);
     let stored = stored_node(&storage).unwrap().unwrap();
@@ -397,11 +401,11 @@ async fn store_passes_between_a_bare_node_and_the_runtime() {
 async fn advice_for_a_corrupt_directory_works() {
     let mut cluster = steady(3).formed().await;
     write(cluster.node(1), "x").await;
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     fs::write(cluster.dir(3).join("db/CURRENT"), "corrupt").unwrap();
 
     assert_fails(
-        cluster.attempt_start(3).await,
+        attempt_start(&cluster, 3).await,
         ErrorKind::Corruption,
         REMEDY,
     );
@@ -416,17 +420,17 @@ async fn cluster_of_a_removed_node_admits_only_invited_nodes() {
     let mut cluster = steady(3).formed().await;
     let former = id_of(cluster.node(1));
     cluster.node(2).leave().await.unwrap();
-    cluster.wait_for_removal(2).await;
+    wait_for_removal(&mut cluster, 2).await;
     let alone = force(&mut cluster, 2, &former).await;
     wait_until_ready(&alone).await;
 
-    cluster.stop(1).await;
+    cluster.kill(1).await;
     cluster.wipe(3).await;
     let wiped = cluster.start(3).await;
-    warning(&cluster.addresses[&3], "has formed another one").await;
+    warning(&cluster.address(3), "has formed another one").await;
     assert_eq!(wiped.status().phase, Phase::Empty);
 
-    let invited = NewMember::voter(&cluster.addresses[&3]);
+    let invited = NewMember::voter(cluster.address(3));
     assert_eq!(alone.add(invited).await.unwrap(), 3);
 }
 
@@ -435,14 +439,18 @@ async fn cluster_of_a_removed_node_admits_only_invited_nodes() {
 async fn replaced_store_forces_no_cluster_next_to_its_former_one() {
     let mut cluster = steady(3).formed().await;
     let former = id_of(cluster.node(1));
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     fs::rename(cluster.dir(3), cluster.dir(9)).unwrap();
     wait_until_ready(&cluster.start(3).await).await;
     cluster.wipe(3).await;
 
     fs::rename(cluster.dir(9), cluster.dir(3)).unwrap();
     cluster.start(3).await;
-    assert_fails(cluster.end_of(3).await, ErrorKind::Replaced, "has replaced");
+    assert_fails(
+        end_of(&mut cluster, 3).await,
+        ErrorKind::Replaced,
+        "has replaced",
+    );
 
     let refused = attempt(&cluster, 3, forcing(&cluster, 3, &former, 3)).await;
     assert_fails(refused, ErrorKind::AlreadyExists, "runs in cluster");

@@ -6,8 +6,8 @@ use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{small_files, until};
 
 use crate::cluster::{fast_options, wait_for};
-use crate::machine::{Counter, count};
-use crate::operator::{SHORT_TIMEOUT, noise, small_disk};
+use crate::machine::count;
+use crate::operator::{SHORT_TIMEOUT, kill_all, noise, small_disk};
 use crate::steady::{form, steady};
 
 const MIB: u64 = 1 << 20;
@@ -72,8 +72,8 @@ async fn full_cluster_serves_queries_and_refuses_commands_until_space_returns() 
     };
     let mut cluster = steady(2);
     for (number, disk) in [(1, &first), (2, &second)] {
-        let node = Node::start(disk.store(), Counter, cluster.options(number)).await;
-        cluster.nodes.insert(number, node.unwrap());
+        cluster.set_dir(number, disk.store());
+        cluster.start(number).await;
     }
     form(&cluster).await;
     cluster.node(1).propose("x").await.unwrap();
@@ -82,7 +82,7 @@ async fn full_cluster_serves_queries_and_refuses_commands_until_space_returns() 
         disk.resize_to_leave(MIB).unwrap();
         wait_for(cluster.node(number), is_full).await;
     }
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         let refusal = until("a refusal", async || {
             let error = node
                 .with_timeout(SHORT_TIMEOUT)
@@ -99,7 +99,7 @@ async fn full_cluster_serves_queries_and_refuses_commands_until_space_returns() 
     first.resize_to_leave(256 * MIB).unwrap();
     second.resize_to_leave(256 * MIB).unwrap();
     assert_eq!(cluster.node(2).propose("x").await.unwrap(), 2);
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
 }
 
 /// Regression: the snapshot stayed on the full disk, because only a later compaction deleted it.

@@ -5,16 +5,16 @@ use std::time::Duration;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{ErrorKind, NewMember, Party, Phase};
 
-use crate::cluster::{Cluster, wait_for};
-use crate::operator::{SHORT_TIMEOUT, assert_never};
+use crate::cluster::{customize, prepared, wait_for};
+use crate::operator::{SHORT_TIMEOUT, assert_never, bare_options, join_as_learner};
 use crate::steady::{assert_fails, steady};
 
 #[tokio::test]
 async fn follower_invites_and_promotes_a_node_with_the_longest_timeout() {
     let mut cluster = steady(2).formed().await;
-    cluster.start_with(7, cluster.bare_options(7)).await;
+    cluster.start_with(7, bare_options(&cluster, 7)).await;
     let inviter = cluster.node(2).with_timeout(Duration::MAX);
-    let address = &cluster.addresses[&7];
+    let address = &cluster.address(7);
 
     assert_eq!(
         inviter
@@ -37,12 +37,16 @@ async fn follower_invites_and_promotes_a_node_with_the_longest_timeout() {
 #[tokio::test]
 async fn invitations_with_a_taken_number_have_no_effect() {
     let mut cluster = steady(1).formed().await;
-    cluster.join_as_learner(2).await.leave().await.unwrap();
+    join_as_learner(&mut cluster, 2)
+        .await
+        .leave()
+        .await
+        .unwrap();
     let node = cluster
-        .start_with(3, cluster.bare_options(3).tick(Duration::from_millis(1)))
+        .start_with(3, bare_options(&cluster, 3).tick(Duration::from_millis(1)))
         .await;
     let inviter = cluster.node(1);
-    let invited = NewMember::learner(&cluster.addresses[&3]);
+    let invited = NewMember::learner(cluster.address(3));
 
     for _ in 0..100 {
         assert_fails(
@@ -60,8 +64,8 @@ async fn invitations_with_a_taken_number_have_no_effect() {
 
 #[tokio::test]
 async fn invitation_fails_for_another_cluster_or_authority() {
-    let mut cluster: Cluster = Cluster::new(1).with_tls().formed().await;
-    cluster.seeds.clear();
+    let mut cluster = prepared(1).with_tls().formed().await;
+    cluster.set_seeds([""; 0]);
     cluster.start(2).await.init().await.unwrap();
     let foreign = Authority::new("blue")
         .unwrap()
@@ -70,7 +74,7 @@ async fn invitation_fails_for_another_cluster_or_authority() {
     cluster.start_with(3, cluster.options(3).tls(foreign)).await;
 
     let inviter = cluster.node(1);
-    let invited = |number| NewMember::voter(&cluster.addresses[&number]);
+    let invited = |number| NewMember::voter(cluster.address(number));
     assert_fails(
         inviter.add(invited(2)).await,
         ErrorKind::AlreadyExists,
@@ -87,10 +91,10 @@ async fn invitation_fails_for_another_cluster_or_authority() {
 #[tokio::test]
 async fn invitation_of_an_absent_or_silent_learner_does_not_promote_it() {
     let mut cluster = steady(1).formed().await;
-    cluster.join_as_learner(2).await;
-    cluster.stop(2).await;
+    join_as_learner(&mut cluster, 2).await;
+    cluster.kill(2).await;
     let inviter = cluster.node(1).with_timeout(SHORT_TIMEOUT);
-    let address = &cluster.addresses[&2];
+    let address = &cluster.address(2);
 
     inviter.add(NewMember::voter(address)).await.unwrap_err();
 
@@ -109,8 +113,8 @@ async fn invitation_of_an_absent_or_silent_learner_does_not_promote_it() {
 #[tokio::test]
 async fn dropped_invitation_stays_a_seed() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
-    cluster.start_with(3, cluster.bare_options(3)).await;
+    cluster.kill(2).await;
+    cluster.start_with(3, bare_options(&cluster, 3)).await;
 
     let proposed = wait_for(cluster.node(1), |status| {
         status
@@ -119,12 +123,12 @@ async fn dropped_invitation_stays_a_seed() {
             .any(|raft| raft.last_index > raft.commit_index)
     });
     tokio::select! {
-        result = cluster.node(1).add(NewMember::voter(&cluster.addresses[&3])) => panic!("{result:?}"),
+        result = cluster.node(1).add(NewMember::voter(cluster.address(3))) => panic!("{result:?}"),
         _ = proposed => {}
     }
 
-    cluster.stop(1).await;
-    cluster.customize = |options| options;
+    cluster.kill(1).await;
+    customize(&mut cluster, |options| options);
     cluster.start(1).await;
     cluster.start(2).await;
     cluster.wait_for_voters(&[1, 2, 3]).await;

@@ -2,23 +2,24 @@
 
 use raft_rocks_grpc::{ErrorKind, Phase};
 
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{prepared, wait_for};
 use crate::logging::warning;
 use crate::operator::{
-    SHORT_TIMEOUT, assert_never, is_caught_up, member, raft_id, wait_until_running, write,
+    SHORT_TIMEOUT, assert_never, bare_options, is_caught_up, join_as_learner, member, raft_id,
+    wait_for_removal, wait_until_ready, wait_until_running,
 };
 use crate::steady::{assert_fails, steady};
 
 #[tokio::test]
 async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number_and_id() {
-    let mut cluster: Cluster = Cluster::new(1).formed().await;
-    cluster.join_as_learner(2).await;
+    let mut cluster = prepared(1).formed().await;
+    join_as_learner(&mut cluster, 2).await;
     cluster.wipe(2).await;
 
     let node = cluster
-        .start_with(2, cluster.bare_options(2).seeds(&cluster.seeds))
+        .start_with(2, bare_options(&cluster, 2).seeds(cluster.seeds()))
         .await;
-    warning(&cluster.addresses[&2], "start with the number 2").await;
+    warning(&cluster.address(2), "start with the number 2").await;
     assert_eq!(node.status().phase, Phase::Empty);
 
     cluster.node(1).remove(2).await.unwrap();
@@ -29,7 +30,7 @@ async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number
 #[tokio::test]
 async fn joiner_whose_seed_is_a_follower_gets_a_number_and_a_vote() {
     let mut cluster = steady(2).formed().await;
-    let options = cluster.bare_options(7).seeds([&cluster.addresses[&2]]);
+    let options = bare_options(&cluster, 7).seeds([&cluster.address(2)]);
 
     let joiner = cluster.start_with(7, options).await;
 
@@ -40,7 +41,7 @@ async fn joiner_whose_seed_is_a_follower_gets_a_number_and_a_vote() {
 #[tokio::test]
 async fn learner_votes_only_after_its_promotion() {
     let mut cluster = steady(1).formed().await;
-    let learner = cluster.join_as_learner(2).await;
+    let learner = join_as_learner(&mut cluster, 2).await;
     wait_for(cluster.node(1), |status| is_caught_up(status, 2)).await;
     assert_never(cluster.node(1), SHORT_TIMEOUT, |status| {
         status.voters() != [1]
@@ -57,7 +58,7 @@ async fn learner_votes_only_after_its_promotion() {
 }
 
 #[tokio::test]
-async fn metadata_is_published_updated_and_kept_across_a_restart() {
+async fn metadata_is_published_updated_and_forgotten_at_a_restart() {
     let mut cluster = steady(1).formed().await;
     let leader = cluster.node(1).clone();
     let node = cluster
@@ -81,24 +82,23 @@ async fn metadata_is_published_updated_and_kept_across_a_restart() {
     })
     .await;
 
-    cluster.stop(2).await;
-    write(&cluster.start(2).await, "x").await;
-    assert_never(&leader, SHORT_TIMEOUT, |status| {
-        status.members[1].metadata != b"new"
-    })
-    .await;
+    // Regression: a member that was rolled back to a build without metadata kept its version.
+    let restarted = cluster.restart(2).await;
+    wait_until_ready(&restarted).await;
+    assert_eq!(member(&leader.status(), 2).unwrap().metadata, b"");
+    assert_eq!(member(&leader.status(), 1).unwrap().metadata, b"new");
 }
 
 /// Node 2 knows no running node, so only the leader's stream can tell it the address.
 #[tokio::test]
 async fn follower_responds_to_a_leader_whose_join_it_has_missed() {
-    let mut cluster: Cluster = Cluster::new(1).with_tls().formed().await;
-    cluster.join_as_learner(2).await;
-    cluster.stop(2).await;
+    let mut cluster = prepared(1).with_tls().formed().await;
+    join_as_learner(&mut cluster, 2).await;
+    cluster.kill(2).await;
     cluster.start(3).await;
     wait_for(cluster.node(3), |status| status.voters() == [1, 3]).await;
     cluster.node(3).remove(1).await.unwrap();
-    cluster.wait_for_removal(1).await;
+    wait_for_removal(&mut cluster, 1).await;
 
     cluster.start(2).await.promote(2).await.unwrap();
     cluster.wait_for_voters(&[2, 3]).await;

@@ -17,9 +17,11 @@ use raft_rocks_testkit::until;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::cluster::{Cluster, TICK, new_address, wait_for};
+use crate::cluster::{Cluster, TICK, customize, new_address, prepared_of, wait_for};
 use crate::logging;
-use crate::operator::{is_caught_up, quick_elections, raft_id, raft_ids, stored_table, write};
+use crate::operator::{
+    end_of, is_caught_up, quick_elections, raft_id, raft_ids, stored_table, write,
+};
 use crate::steady::{assert_fails, steady};
 
 /// The joiner's Raft id, and its key among the nodes of the cluster.
@@ -106,7 +108,7 @@ fn replacement_survives_a_kill_of_the_joiner_at_each_step() {
 #[tokio::test]
 async fn join_survives_kills_while_its_entry_lacks_a_majority() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     cluster.start(3).await;
     wait_for(cluster.node(1), |status| {
         let raft = status.raft.as_ref().unwrap();
@@ -115,9 +117,9 @@ async fn join_survives_kills_while_its_entry_lacks_a_majority() {
     .await;
     assert_eq!(cluster.node(3).status().phase, Phase::Empty);
 
-    cluster.stop(3).await;
-    cluster.stop(1).await;
-    cluster.customize = |options| options;
+    cluster.kill(3).await;
+    cluster.kill(1).await;
+    customize(&mut cluster, |options| options);
     for number in 1..=3 {
         cluster.start(number).await;
     }
@@ -155,19 +157,19 @@ fn run_concurrently(operation: Operation, victim: Victim, steps: &[Step]) {
 }
 
 async fn run_case(operation: Operation, trap: &Arc<Trap>) {
-    let mut cluster = Cluster::<Register>::new(3);
-    cluster.customize = case_options;
+    let mut cluster = prepared_of::<Register>(3);
+    customize(&mut cluster, case_options);
     let mut cluster = cluster.formed().await;
     write(cluster.node(1), "before").await;
 
     // The test's thread runs the joiner's calls, so none precedes the arming of the trap.
     let joiner_options = prepare_joiner(&mut cluster, operation, trap).await;
     cluster.start_with(JOINER, joiner_options.clone()).await;
-    trap.nodes.lock().clone_from(&cluster.nodes);
+    trap.nodes.lock().clone_from(cluster.nodes());
     let victim = wait_for_kill(&mut cluster, trap).await;
 
     if trap.step == Step::CaughtUp && victim != LOST {
-        cluster.stop(LOST).await;
+        cluster.kill(LOST).await;
     }
     if victim == JOINER {
         cluster.start_with(JOINER, joiner_options).await;
@@ -201,9 +203,7 @@ async fn prepare_joiner(
     // The step `CaughtUp` lasts for as long as the predecessor runs.
     if operation == Operation::Replacement && trap.step != Step::CaughtUp {
         cluster.wipe(LOST).await;
-        cluster
-            .addresses
-            .insert(JOINER, cluster.addresses[&LOST].clone());
+        cluster.set_address(JOINER, cluster.address(LOST));
     }
 
     let mut options = cluster.options(JOINER);
@@ -211,9 +211,7 @@ async fn prepare_joiner(
         options = options.number(LOST);
     }
     if trap.step == Step::SnapshotHalfSent {
-        let listener = TcpListener::bind(&cluster.addresses[&JOINER])
-            .await
-            .unwrap();
+        let listener = TcpListener::bind(cluster.address(JOINER)).await.unwrap();
         let target = new_address();
         options = options.listen_on(&target);
         tokio::spawn(run_proxy(listener, target, Arc::clone(trap)));
@@ -224,7 +222,7 @@ async fn prepare_joiner(
 /// Returns the victim's key once it has stopped, and checks the state at the kill.
 async fn wait_for_kill(cluster: &mut Cluster<Register>, trap: &Trap) -> u64 {
     let kill = until("the kill", async || {
-        let mut statuses = cluster.nodes.values().map(Node::status);
+        let mut statuses = cluster.nodes().values().map(Node::status);
         if trap.step == Step::CaughtUp && statuses.any(|status| is_caught_up(&status, JOINER)) {
             trap.spring(None);
         }
@@ -232,7 +230,7 @@ async fn wait_for_kill(cluster: &mut Cluster<Register>, trap: &Trap) -> u64 {
     })
     .await;
 
-    let end = cluster.end_of(kill.victim).await;
+    let end = end_of(cluster, kill.victim).await;
     if kill.is_unwound {
         assert_fails(end, ErrorKind::Failed, KILLED);
     } else {
@@ -258,8 +256,8 @@ async fn check_end(cluster: &Cluster<Register>, voters: &[u64]) {
     assert_eq!(value.await.unwrap(), b"before");
     assert_eq!(raft_id(joiner), JOINER);
 
-    let ids = Vec::from_iter(BTreeSet::from_iter(cluster.nodes.values().map(raft_id)));
-    for node in cluster.nodes.values() {
+    let ids = Vec::from_iter(BTreeSet::from_iter(cluster.nodes().values().map(raft_id)));
+    for node in cluster.nodes().values() {
         wait_for(node, |status| {
             status.voters() == voters && raft_ids(status) == ids
         })

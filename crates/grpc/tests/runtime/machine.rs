@@ -29,6 +29,6 @@ pub async fn count(node: &Node<Counter>, command: &str) -> u64 {
     decode(rows.get(COUNTS, command).unwrap())
 }
 
-fn decode(row: Option<Vec<u8>>) -> u64 {
+pub fn decode(row: Option<Vec<u8>>) -> u64 {
     row.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()))
 }

@@ -7,6 +7,8 @@
 )]
 
 mod admin;
+mod admission;
+mod backups;
 mod certificates;
 mod cluster;
 mod commands;
@@ -18,6 +20,7 @@ mod failovers;
 mod forced_clusters;
 #[cfg(target_os = "linux")]
 mod full_disks;
+mod full_sizes;
 mod invitations;
 mod joins;
 mod kills;
@@ -29,6 +32,7 @@ mod options;
 mod overload;
 mod own_server;
 mod peers;
+mod positions;
 mod proxy;
 mod queries;
 mod readiness;
@@ -40,6 +44,7 @@ mod snapshots;
 mod starts;
 mod steady;
 mod stops;
+mod test_cluster;
 
 #[cfg(target_os = "linux")]
 raft_rocks_testkit::private_mounts!();

@@ -25,53 +25,63 @@ pub fn quick_elections(options: Options) -> Options {
     options.node_config(|config| config.raft.election_tick = 10)
 }
 
-impl<M: Machine + Default> Cluster<M> {
-    /// Returns the options of a node without a number, seeds or a certificate.
-    pub fn bare_options(&self, number: u64) -> Options {
-        (self.customize)(fast_options(&self.addresses[&number]))
-    }
+/// Returns the options of a node without a number, seeds or a certificate.
+pub fn bare_options<M: Machine>(cluster: &Cluster<M>, number: u64) -> Options {
+    fast_options(&cluster.address(number))
+}
 
-    /// Starts a node that stays a learner, and waits for its first snapshot.
-    pub async fn join_as_learner(&mut self, number: u64) -> Node<M> {
-        let node = self
-            .start_with(number, self.options(number).learner())
-            .await;
-        wait_until_running(&node).await;
-        node
-    }
+/// Starts a node that stays a learner, and waits for its first snapshot.
+pub async fn join_as_learner<M: Machine>(cluster: &mut Cluster<M>, number: u64) -> Node<M> {
+    let options = cluster.options(number).learner();
+    let node = cluster.start_with(number, options).await;
+    wait_until_running(&node).await;
+    node
+}
 
-    /// Starts a stopped node at an address that no node has had.
-    pub async fn start_elsewhere(&mut self, number: u64) -> Node<M> {
-        self.addresses.insert(number, new_address());
-        self.start(number).await
-    }
+/// Starts a stopped node at an address that no node has had.
+pub async fn start_elsewhere<M: Machine>(cluster: &mut Cluster<M>, number: u64) -> Node<M> {
+    cluster.set_address(number, new_address());
+    cluster.start(number).await
+}
 
-    /// Starts a node whose start may fail.
-    pub async fn attempt_start(&self, number: u64) -> Result<Node<M>> {
-        Node::start(self.dir(number), M::default(), self.options(number)).await
-    }
+/// Starts a node whose start may fail.
+pub async fn attempt_start<M: Machine + Default>(
+    cluster: &Cluster<M>,
+    number: u64,
+) -> Result<Node<M>> {
+    Node::start(cluster.dir(number), M::default(), cluster.options(number)).await
+}
 
-    /// Waits until a node has stopped by itself, and returns the cause.
-    pub async fn end_of(&mut self, number: u64) -> Result<()> {
-        let node = self.nodes.remove(&number).unwrap();
-        let end = tokio::time::timeout(DEADLINE, node.stopped()).await;
-        end.unwrap_or_else(|_| panic!("the node still runs with {:#?}", node.status()))
+pub async fn kill_all<M: Machine>(cluster: &mut Cluster<M>) {
+    for number in Vec::from_iter(cluster.nodes().keys().copied()) {
+        cluster.kill(number).await;
     }
+}
 
-    /// Waits until the tables of all running nodes have a member's current address.
-    pub async fn wait_for_stored_address(&self, number: u64) {
-        for node in self.nodes.values() {
-            until("the stored address", async || {
-                let mut rows = stored_table(node).rows.into_iter();
-                rows.find(|row| row.address == self.addresses[&number])
-            })
-            .await;
-        }
-    }
+/// Waits until a node has stopped by itself, and returns the cause.
+pub async fn end_of<M: Machine>(cluster: &mut Cluster<M>, number: u64) -> Result<()> {
+    let node = cluster.take(number);
+    let end = tokio::time::timeout(DEADLINE, node.stopped()).await;
+    end.unwrap_or_else(|_| panic!("the node still runs with {:#?}", node.status()))
+}
 
-    pub async fn wait_for_removal(&mut self, number: u64) {
-        assert_fails(self.end_of(number).await, ErrorKind::Removed, "was removed");
+/// Waits until the tables of all running nodes have a member's current address.
+pub async fn wait_for_stored_address<M: Machine>(cluster: &Cluster<M>, number: u64) {
+    for node in cluster.nodes().values() {
+        until("the stored address", async || {
+            let mut rows = stored_table(node).rows.into_iter();
+            rows.find(|row| row.address == cluster.address(number))
+        })
+        .await;
     }
+}
+
+pub async fn wait_for_removal<M: Machine>(cluster: &mut Cluster<M>, number: u64) {
+    assert_fails(
+        end_of(cluster, number).await,
+        ErrorKind::Removed,
+        "was removed",
+    );
 }
 
 pub async fn wait_until_running<M>(node: &Node<M>) -> Status {

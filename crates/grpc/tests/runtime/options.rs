@@ -6,7 +6,7 @@ use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Party, proto};
 use tonic::transport::server::TcpConnectInfo;
 
 use crate::admin::connect;
-use crate::cluster::fast_options;
+use crate::cluster::{customize, fast_options};
 use crate::machine::{Counter, count};
 use crate::steady::{assert_fails, single, steady, without_elections};
 
@@ -115,10 +115,12 @@ async fn nodes_announce_the_ports_that_the_system_has_chosen() {
 #[tokio::test]
 async fn timeouts_can_be_zero_or_endless() {
     let mut cluster = steady(2);
-    cluster.customize = |options| without_elections(options).timeout(Duration::MAX);
+    customize(&mut cluster, |options| {
+        without_elections(options).timeout(Duration::MAX)
+    });
     let cluster = cluster.formed().await;
 
-    for (number, node) in &cluster.nodes {
+    for (number, node) in cluster.nodes() {
         let hasty = node.with_timeout(Duration::ZERO).propose("x").await;
         assert_fails(hasty, ErrorKind::Unavailable, "timed out");
         assert_eq!(node.propose("x").await.unwrap(), *number);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_rocks_grpc::{Consistency, ErrorKind, NewMember};
 
 use crate::admin::connect;
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{prepared, wait_for};
 use crate::echo::Echo;
 use crate::steady::{SHORT, assert_fails, begin, hang, in_time, single, steady, steady_of};
 
@@ -32,20 +32,15 @@ async fn status_and_deadlines_work_while_the_thread_hangs() {
 }
 
 #[tokio::test]
-async fn queue_of_commands_is_bounded_in_bytes_after_their_callers_give_up() {
+async fn commands_whose_callers_give_up_during_a_hang_have_no_effect_and_free_their_memory() {
     let (_cluster, node) = single().await;
     let impatient = node.with_timeout(Duration::from_millis(20));
     let gate = hang(&node).await;
 
-    let mut queued = 0;
     for _ in 0..24 {
-        let error = impatient.propose(vec![0; MIB]).await.unwrap_err();
-        match error.kind() {
-            ErrorKind::OutcomeUnknown => queued += 1,
-            kind => assert_eq!(kind, ErrorKind::Unavailable),
-        }
+        let result = impatient.propose(vec![0; MIB]).await;
+        assert_fails(result, ErrorKind::Unavailable, "");
     }
-    assert!((1..=16).contains(&queued), "{queued}");
 
     drop(gate);
     assert_eq!(node.propose(vec![0; MIB]).await.unwrap(), 1);
@@ -112,7 +107,7 @@ async fn service_for_administration_refuses_a_large_request() {
 
 #[tokio::test]
 async fn leader_with_a_hanging_thread_reports_no_leading_term() {
-    let cluster: Cluster = Cluster::new(1).formed().await;
+    let cluster = prepared(1).formed().await;
     let node = cluster.node(cluster.leader().await);
 
     let gate = hang(node).await;

@@ -7,8 +7,8 @@ use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, Node, Party};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
+use tonic::transport::ServerTlsConfig;
 use tonic::transport::server::{Router, TcpIncoming};
-use tonic::transport::{Server, ServerTlsConfig};
 
 use crate::admin::connect;
 use crate::echo::{Echo, patterned};
@@ -38,14 +38,22 @@ async fn serve_until_stop<M>(
     Ok(node.stopped().await?)
 }
 
-/// Serves the routes of a node with tonic's default limits, until the node has stopped.
+/// Serves the routes of a node as the guide does, until the node has stopped.
 pub fn serve<M: Machine>(node: &Node<M>, tls: Option<ServerTlsConfig>) -> JoinHandle<()> {
-    let mut server = Server::builder();
+    serve_at(node, &node.status().address, tls)
+}
+
+pub fn serve_at<M: Machine>(
+    node: &Node<M>,
+    address: &str,
+    tls: Option<ServerTlsConfig>,
+) -> JoinHandle<()> {
+    let mut server = node.server_builder();
     if let Some(tls) = tls {
         server = server.tls_config(tls).unwrap();
     }
     let router = server.add_routes(node.routes());
-    let port = TcpIncoming::bind(node.status().address.parse().unwrap()).unwrap();
+    let port = TcpIncoming::bind(address.parse().unwrap()).unwrap();
 
     let node = node.clone();
     tokio::spawn(async move { serve_until_stop(&node, router, port).await.unwrap() })
@@ -60,7 +68,7 @@ async fn server_ends_by_its_deadline_although_a_client_stays() {
     let server = serve(&node, None);
 
     // This client begins HTTP/2, and then ignores the server's request to end.
-    let mut client = TcpStream::connect(&cluster.addresses[&1]).await.unwrap();
+    let mut client = TcpStream::connect(&cluster.address(1)).await.unwrap();
     let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     client.write_all(preface_and_settings).await.unwrap();
     client.read_u8().await.unwrap();
@@ -99,6 +107,6 @@ async fn node_with_tls_refuses_the_calls_of_a_server_without_it() {
         .await;
     serve(&node, None);
 
-    let result = AdminClient::connect(&cluster.addresses[&1], None).await;
+    let result = AdminClient::connect(&cluster.address(1), None).await;
     assert_fails(result, ErrorKind::PermissionDenied, "Tls::server_config");
 }

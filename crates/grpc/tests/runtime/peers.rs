@@ -32,7 +32,7 @@ struct Caller {
 
 impl Caller {
     fn new(cluster: &Cluster, certified: Party, number: u64, id: u64) -> Caller {
-        let endpoint = Endpoint::from_shared(format!("https://{}", cluster.addresses[&1])).unwrap();
+        let endpoint = Endpoint::from_shared(format!("https://{}", cluster.address(1))).unwrap();
         let tls = cluster.tls(certified).unwrap().client_config();
         Caller {
             client: PeerClient::new(endpoint.tls_config(tls).unwrap().connect_lazy()),
@@ -137,9 +137,9 @@ fn assert_status(result: Result<(), Status>, code: Code, reason: &str) {
 
 async fn assert_is_undisturbed(cluster: &Cluster) {
     let members = cluster.node(1).status().members;
-    assert_eq!(members.len(), cluster.nodes.len());
+    assert_eq!(members.len(), cluster.nodes().len());
     for member in members {
-        assert_eq!(member.address, cluster.addresses[&member.number]);
+        assert_eq!(member.address, cluster.address(member.number));
     }
     assert_eq!(cluster.node(1).propose("x").await.unwrap(), 1);
 }
@@ -211,7 +211,7 @@ async fn id_newer_than_the_table_may_send_messages_but_no_requests() {
 async fn certificate_of_a_removed_member_is_refused_under_every_id() {
     let mut cluster = steady(2).with_tls().formed().await;
     cluster.node(1).remove(2).await.unwrap();
-    cluster.nodes.remove(&2);
+    cluster.take(2);
 
     // The member is heard until the leader has dropped its row.
     let mut caller = Caller::new(&cluster, Party::Node(2), 2, 2);
@@ -238,7 +238,7 @@ async fn certificate_of_a_removed_member_is_refused_under_every_id() {
     assert_status(invitation.map(drop), Code::PermissionDenied, "removed");
 
     let tls = cluster.tls(Party::Node(2));
-    let operator = AdminClient::connect(&cluster.addresses[&1], tls.as_ref()).await;
+    let operator = AdminClient::connect(&cluster.address(1), tls.as_ref()).await;
     assert_fails(operator, ErrorKind::Removed, "removed");
     assert_is_undisturbed(&cluster).await;
 }
@@ -309,21 +309,22 @@ async fn hanging_node_stops_reading_a_flood_of_messages() {
 
     let sent = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&sent);
-    let flood = tokio_stream::iter(vec![caller.message(2, 1, 1 << 20); 32]).map(move |frame| {
+    let flood = tokio_stream::iter(vec![caller.message(2, 1, 1 << 20); 64]).map(move |frame| {
         counter.fetch_add(1, Ordering::SeqCst);
         frame
     });
     let frames = tokio_stream::once(caller.first_frame()).chain(flood);
     let sending = tokio::spawn(async move { caller.send_stream(frames).await });
 
-    // A node without a limit would read the second half as fast as the first.
+    // The mailbox and the HTTP/2 window hold 16 MiB each. A node without a limit would read the rest
+    // as fast as the beginning.
     until("a full queue", async || {
-        (sent.load(Ordering::SeqCst) >= 16).then_some(())
+        (sent.load(Ordering::SeqCst) >= 24).then_some(())
     })
     .await;
     let later = 2 * node.status().disk_wait + Duration::from_millis(200);
     wait_for(node, |status| status.disk_wait > later).await;
-    assert!(sent.load(Ordering::SeqCst) < 24, "{sent:?}");
+    assert!(sent.load(Ordering::SeqCst) < 40, "{sent:?}");
 
     drop(gate);
     in_time(sending).await.unwrap().unwrap();

@@ -19,12 +19,17 @@ pub enum Relay {
     Slowly,
     /// The proxy reads the data from the client, and discards it.
     OnlyResponses,
+    /// The data from the client arrives, but that from the server is discarded.
+    OnlyRequests,
+    /// Each direction carries `SMALL_BYTES_MAX` more, and then discards its data.
+    OnlySmall,
     /// The proxy reads the data of both sides, and discards it.
     Nothing,
     /// The connection ends with its next data.
     Close,
 }
 
+pub const SMALL_BYTES_MAX: usize = 1 << 20;
 const SLOW_BYTES: usize = 16 << 10;
 const SLOW_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -111,6 +116,7 @@ async fn connect(mut client: TcpStream, target: String, state: Arc<Mutex<State>>
     let relay = || state.lock().connections[number];
     let responses = || match relay() {
         Relay::Slowly | Relay::OnlyResponses => Relay::Everything,
+        Relay::OnlyRequests => Relay::Nothing,
         other => other,
     };
     tokio::select! {
@@ -132,6 +138,7 @@ async fn copy(
     let mut pace = tokio::time::interval(SLOW_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut buffer = vec![0; SLOW_BYTES];
+    let mut counted_bytes = 0;
 
     loop {
         let len = from.read(&mut buffer).await?;
@@ -142,7 +149,9 @@ async fn copy(
             Relay::Slowly => {
                 pace.tick().await;
             }
-            Relay::Everything => {}
+            Relay::OnlySmall if counted_bytes >= SMALL_BYTES_MAX => continue,
+            Relay::OnlySmall => counted_bytes += len,
+            Relay::Everything | Relay::OnlyRequests => {}
         }
         to.write_all(&buffer[..len]).await?;
     }

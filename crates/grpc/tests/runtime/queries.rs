@@ -18,7 +18,7 @@ async fn has_x(node: &Node<Counter>, consistency: Consistency) -> Result<bool> {
 #[tokio::test]
 async fn linearizable_query_on_a_lagging_follower_sees_acknowledged_commands() {
     let mut cluster = steady(3).formed().await;
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     cluster.node(1).propose("x").await.unwrap();
 
     let gate = hang(cluster.node(1)).await;
@@ -35,7 +35,7 @@ async fn only_linearizable_queries_need_a_majority() {
     let mut cluster = steady(2).formed().await;
     let leader = cluster.node(1).clone();
     leader.propose("x").await.unwrap();
-    cluster.stop(2).await;
+    cluster.kill(2).await;
 
     assert!(has_x(&leader, Consistency::Local).await.unwrap());
     assert!(has_x(&leader, Consistency::Leader).await.unwrap());
@@ -53,8 +53,8 @@ async fn follower_redirects_leader_queries_and_serves_local_ones_alone() {
     let error = assert_fails(redirect, ErrorKind::NotLeader, "ask node 1");
     assert_eq!(error.leader().unwrap().number, 1);
 
-    cluster.stop(1).await;
-    cluster.stop(2).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
     let alone = cluster.start(2).await;
     assert!(has_x(&alone, Consistency::Local).await.unwrap());
 }
@@ -63,7 +63,7 @@ async fn follower_redirects_leader_queries_and_serves_local_ones_alone() {
 #[tokio::test]
 async fn delayed_commit_reaches_an_idle_follower_without_a_heartbeat() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     let options = cluster.options(2).tick(Duration::from_secs(60));
     let leader = cluster.start_with(2, options).await;
     let follower = cluster.node(1);
@@ -144,7 +144,7 @@ async fn snapshot_covers_the_applied_commands_on_any_member() {
     let cluster = steady(2).formed().await;
     cluster.node(1).propose("x").await.unwrap();
 
-    for node in cluster.nodes.values() {
+    for node in cluster.nodes().values() {
         assert_eq!(count(node, "x").await, 1);
         let applied_index = node.status().raft.unwrap().applied_index;
 

@@ -3,13 +3,13 @@
 use raft_rocks_grpc::{Consistency, ErrorKind, Node};
 
 use crate::admin::connect;
-use crate::cluster::{Cluster, fast_options, wait_for};
+use crate::cluster::{fast_options, prepared, wait_for};
 use crate::machine::{COUNTS, Counter};
-#[cfg(target_os = "linux")]
-use crate::operator::small_disk;
 use crate::operator::{
     SHORT_TIMEOUT, raft_id, raft_ids, wait_until_ready, wait_until_running, write,
 };
+#[cfg(target_os = "linux")]
+use crate::operator::{join_as_learner, small_disk, start_elsewhere};
 use crate::steady::{assert_fails, hang, steady};
 
 async fn assert_not_ready(node: &Node<Counter>, reason: &str) {
@@ -26,7 +26,7 @@ async fn wiped_node_is_ready_only_with_its_data_and_in_place_of_its_former_store
     cluster.wipe(3).await;
 
     let node = cluster.start(3).await;
-    assert_not_ready(&node, &cluster.addresses[&3]).await;
+    assert_not_ready(&node, &cluster.address(3)).await;
     wait_until_ready(&node).await;
 
     assert_eq!(node.status().voters(), [1, 2, 3]);
@@ -52,10 +52,10 @@ async fn node_is_not_ready_while_it_cannot_learn_the_commit_index() {
 #[tokio::test]
 async fn learner_is_ready_but_not_the_replacement_of_a_listed_member() {
     let mut cluster = steady(3).formed().await;
-    wait_until_ready(&cluster.join_as_learner(4).await).await;
+    wait_until_ready(&join_as_learner(&mut cluster, 4).await).await;
 
     cluster.wipe(3).await;
-    let replacement = cluster.start_elsewhere(3).await;
+    let replacement = start_elsewhere(&mut cluster, 3).await;
     wait_until_running(&replacement).await;
 
     assert_not_ready(&replacement, "former store").await;
@@ -65,7 +65,7 @@ async fn learner_is_ready_but_not_the_replacement_of_a_listed_member() {
 
 #[tokio::test]
 async fn hanging_or_stopped_node_is_not_ready() {
-    let cluster: Cluster = Cluster::new(1).formed().await;
+    let cluster = prepared(1).formed().await;
     let node = cluster.node(1);
 
     let gate = hang(node).await;

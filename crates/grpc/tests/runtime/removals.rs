@@ -1,25 +1,24 @@
 //! `remove` and `leave`.
 
-use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Node, Party, Phase};
+use raft_rocks_grpc::{AdminClient, ErrorKind, NewMember, Party, Phase};
 use raft_rocks_testkit::until;
 
-use crate::cluster::{Cluster, TICK, wait_for};
+use crate::cluster::{TICK, prepared, wait_for};
 use crate::logging::warning;
-use crate::machine::Counter;
-#[cfg(target_os = "linux")]
-use crate::operator::small_disk;
 use crate::operator::{SHORT_TIMEOUT, has, is_caught_up, member, stored_table, write};
+#[cfg(target_os = "linux")]
+use crate::operator::{bare_options, end_of, join_as_learner, small_disk, wait_for_removal};
 use crate::steady::{assert_fails, form, steady};
 
 /// Each node stops as soon as its call has returned, and the rest needs no election timeout.
 #[tokio::test]
 async fn learner_follower_and_leader_can_leave_but_not_the_last_voter() {
     let mut cluster = steady(3).formed().await;
-    cluster.join_as_learner(4).await;
+    join_as_learner(&mut cluster, 4).await;
 
     for number in [4, 3, 1] {
         cluster.node(number).leave().await.unwrap();
-        cluster.wait_for_removal(number).await;
+        wait_for_removal(&mut cluster, number).await;
         write(cluster.node(2), "x").await;
     }
 
@@ -38,19 +37,19 @@ async fn learner_follower_and_leader_can_leave_but_not_the_last_voter() {
 
 #[tokio::test]
 async fn removed_learner_follower_and_leader_stop_and_cannot_return_by_themselves() {
-    let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
-    cluster.join_as_learner(4).await;
+    let mut cluster = prepared(3).with_tls().formed().await;
+    join_as_learner(&mut cluster, 4).await;
 
     for number in [4, 3, 1] {
         cluster.node(2).remove(number).await.unwrap();
-        cluster.wait_for_removal(number).await;
+        wait_for_removal(&mut cluster, number).await;
 
         cluster.start(number).await;
-        cluster.wait_for_removal(number).await;
+        wait_for_removal(&mut cluster, number).await;
 
         std::fs::remove_dir_all(cluster.dir(number)).unwrap();
         let empty = cluster.start(number).await;
-        warning(&cluster.addresses[&number], "call add on a member").await;
+        warning(&cluster.address(number), "call add on a member").await;
         assert_eq!(empty.status().phase, Phase::Empty);
     }
     cluster.wait_for_voters(&[2]).await;
@@ -60,10 +59,10 @@ async fn removed_learner_follower_and_leader_stop_and_cannot_return_by_themselve
 #[tokio::test]
 async fn removed_number_returns_by_an_invitation_but_not_with_its_old_store() {
     let mut cluster = steady(4).with_tls().formed().await;
-    let address = cluster.addresses[&4].clone();
+    let address = cluster.address(4);
     write(cluster.node(1), "x").await;
     cluster.node(4).leave().await.unwrap();
-    cluster.wait_for_removal(4).await;
+    wait_for_removal(&mut cluster, 4).await;
     std::fs::rename(cluster.dir(4), cluster.dir(9)).unwrap();
 
     let empty = cluster.start(4).await;
@@ -73,15 +72,15 @@ async fn removed_number_returns_by_an_invitation_but_not_with_its_old_store() {
     assert!(has(&empty, "x").await);
 
     let tls = cluster.tls(Party::Node(4));
-    let operator = AdminClient::connect(&cluster.addresses[&1], tls.as_ref()).await;
+    let operator = AdminClient::connect(&cluster.address(1), tls.as_ref()).await;
     assert_eq!(
         operator.unwrap().status().await.unwrap().voters(),
         [1, 2, 3, 4]
     );
 
-    cluster.stop(4).await;
+    cluster.kill(4).await;
     cluster.start_with(9, cluster.options(4)).await;
-    assert_fails(cluster.end_of(9).await, ErrorKind::Replaced, "aside");
+    assert_fails(end_of(&mut cluster, 9).await, ErrorKind::Replaced, "aside");
 }
 
 /// The table of node 3 says that the number 4 is retired, and only node 4 can send it a newer one.
@@ -94,10 +93,10 @@ async fn member_that_has_missed_a_readmission_follows_the_readmitted_leader() {
         (stored_table(cluster.node(3)).rows.len() == 3).then_some(())
     })
     .await;
-    cluster.stop(3).await;
+    cluster.kill(3).await;
 
     cluster.start(4).await;
-    let invited = NewMember::voter(&cluster.addresses[&4]);
+    let invited = NewMember::voter(cluster.address(4));
     cluster.node(1).add(invited).await.unwrap();
     cluster.node(1).hand_over_to(4).await.unwrap();
 
@@ -108,15 +107,15 @@ async fn member_that_has_missed_a_readmission_follows_the_readmitted_leader() {
 #[tokio::test]
 async fn voter_and_learner_that_were_down_learn_of_their_removal() {
     let mut cluster = steady(3).formed().await;
-    cluster.join_as_learner(4).await;
+    join_as_learner(&mut cluster, 4).await;
 
     for number in [3, 4] {
-        cluster.stop(number).await;
+        cluster.kill(number).await;
         cluster.node(2).remove(number).await.unwrap();
         cluster
-            .start_with(number, cluster.bare_options(number))
+            .start_with(number, bare_options(&cluster, number))
             .await;
-        cluster.wait_for_removal(number).await;
+        wait_for_removal(&mut cluster, number).await;
     }
 }
 
@@ -124,17 +123,17 @@ async fn voter_and_learner_that_were_down_learn_of_their_removal() {
 #[tokio::test]
 async fn node_learns_of_its_removal_from_a_new_member_at_a_known_address() {
     let mut cluster = steady(3).formed().await;
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     cluster.node(1).remove(3).await.unwrap();
     cluster.node(2).leave().await.unwrap();
-    cluster.wait_for_removal(2).await;
+    wait_for_removal(&mut cluster, 2).await;
 
-    cluster.addresses.insert(4, cluster.addresses[&2].clone());
+    cluster.set_address(4, cluster.address(2));
     wait_for(&cluster.start(4).await, |status| status.voters() == [1, 4]).await;
     cluster.node(1).leave().await.unwrap();
 
     cluster.start(3).await;
-    cluster.wait_for_removal(3).await;
+    wait_for_removal(&mut cluster, 3).await;
 }
 
 /// The leader still takes node 3 for live, and nodes 1 and 2 could commit the removal.
@@ -142,7 +141,7 @@ async fn node_learns_of_its_removal_from_a_new_member_at_a_known_address() {
 /// Regression: the leader accepted it, and no majority remained.
 #[tokio::test]
 async fn removal_right_after_the_death_of_another_voter_has_no_effect() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
+    let mut cluster = prepared(3).formed().await;
     cluster.node(1).hand_over_to(1).await.unwrap();
     let leader = cluster.node(1).with_timeout(100 * TICK);
     wait_for(&leader, |status| {
@@ -150,7 +149,7 @@ async fn removal_right_after_the_death_of_another_voter_has_no_effect() {
     })
     .await;
 
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     leader.remove(2).await.unwrap_err();
 
     write(cluster.node(2), "x").await;
@@ -165,8 +164,8 @@ async fn removal_that_would_make_commits_depend_on_a_full_disk_is_refused() {
     let mut cluster = steady(3);
     cluster.start(1).await;
     cluster.start(3).await;
-    let full = Node::start(disk.store(), Counter, cluster.options(2)).await;
-    cluster.nodes.insert(2, full.unwrap());
+    cluster.set_dir(2, disk.store());
+    cluster.start(2).await;
     form(&cluster).await;
 
     disk.resize_to_leave(256 << 10).unwrap();
@@ -182,5 +181,5 @@ async fn removal_that_would_make_commits_depend_on_a_full_disk_is_refused() {
 
     // The full member itself can go.
     cluster.node(1).remove(2).await.unwrap();
-    cluster.wait_for_removal(2).await;
+    wait_for_removal(&mut cluster, 2).await;
 }

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::PathBuf;
 
-use raft_rocks_grpc::{Error, ErrorKind};
+use raft_rocks_grpc::{Error, ErrorKind, Node};
 
-use crate::cluster::Cluster;
-use crate::operator::{copy_dir, has, wait_until_ready, write};
+use crate::cluster::{Cluster, prepared};
+use crate::machine::Counter;
+use crate::operator::{attempt_start, copy_dir, end_of, has, kill_all, wait_until_ready, write};
 use crate::steady::{assert_fails, steady};
 
 fn snapshot_dir(cluster: &Cluster, number: u64) -> PathBuf {
@@ -22,12 +23,16 @@ fn restore_snapshot(cluster: &Cluster, number: u64) {
     fs::rename(snapshot_dir(cluster, number), cluster.dir(number)).unwrap();
 }
 
+fn term_of(node: &Node<Counter>) -> u64 {
+    node.status().raft.unwrap().term
+}
+
 /// Checks that a node stops and stays stopped, with advice that keeps its data.
 async fn assert_diverges(cluster: &mut Cluster, number: u64) -> Error {
-    let end = cluster.end_of(number).await;
+    let end = end_of(cluster, number).await;
     assert_fails(end, ErrorKind::Corruption, "keep the directory");
 
-    let restart = cluster.attempt_start(number).await;
+    let restart = attempt_start(cluster, number).await;
     let error = assert_fails(restart, ErrorKind::Corruption, "keep the directory");
     assert!(error.store_error().unwrap().is_divergence());
     error
@@ -36,10 +41,10 @@ async fn assert_diverges(cluster: &mut Cluster, number: u64) -> Error {
 #[tokio::test]
 async fn older_copy_at_the_same_address_stops_with_the_advice() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     take_snapshot(&cluster, 2);
     write(&cluster.start(2).await, "x").await;
-    cluster.stop(2).await;
+    cluster.kill(2).await;
 
     restore_snapshot(&cluster, 2);
     cluster.start(2).await;
@@ -49,8 +54,8 @@ async fn older_copy_at_the_same_address_stops_with_the_advice() {
 /// Regression: the member never applied again, or mixed both histories, and logged no error.
 #[tokio::test]
 async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() {
-    let mut cluster: Cluster = Cluster::new(3).formed().await;
-    cluster.stop_all().await;
+    let mut cluster = prepared(3).formed().await;
+    kill_all(&mut cluster).await;
     for number in 1..=2 {
         take_snapshot(&cluster, number);
     }
@@ -58,13 +63,23 @@ async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() 
     for number in 1..=3 {
         cluster.start(number).await;
     }
-    write(cluster.node(3), "forgotten").await;
+
+    // Histories with the same indexes and terms look alike. This one therefore gets more entries,
+    // and the other one a later term.
+    for _ in 0..10 {
+        write(cluster.node(3), "forgotten").await;
+    }
     assert!(has(cluster.node(3), "forgotten").await);
-    cluster.stop_all().await;
+    let forgotten_term = term_of(cluster.node(3));
+    kill_all(&mut cluster).await;
 
     for number in 1..=2 {
         restore_snapshot(&cluster, number);
         cluster.start(number).await;
+    }
+    while term_of(cluster.node(1)) <= forgotten_term {
+        let successor = cluster.follower().await;
+        let _ = cluster.node(1).hand_over_to(successor).await;
     }
     write(cluster.node(1), "new").await;
     cluster.start(3).await;
@@ -73,7 +88,7 @@ async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() 
 
     let text = error.to_string();
     let (_, value) = text.rsplit_once("force_new_cluster ").unwrap();
-    cluster.stop_all().await;
+    kill_all(&mut cluster).await;
     let options = cluster.options(3).force_new_cluster(value);
     assert!(has(&cluster.start_with(3, options).await, "forgotten").await);
 }
@@ -83,15 +98,15 @@ async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() 
 /// Regression: the leader's snapshot silently replaced the commands that the copy had acknowledged.
 #[tokio::test]
 async fn first_node_stops_if_it_returns_from_the_time_when_it_was_alone() {
-    let mut cluster: Cluster = Cluster::new(1).formed().await;
-    cluster.stop(1).await;
+    let mut cluster = prepared(1).formed().await;
+    cluster.kill(1).await;
     take_snapshot(&cluster, 1);
 
     for number in 1..=3 {
         wait_until_ready(&cluster.start(number).await).await;
     }
     write(cluster.node(1), "x").await;
-    cluster.stop(1).await;
+    cluster.kill(1).await;
     write(cluster.node(2), "y").await;
 
     restore_snapshot(&cluster, 1);

@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use raft_rocks_grpc::{ErrorKind, NewMember, Node, Options, Phase};
 use raft_rocks_testkit::until;
 
-use crate::cluster::{Cluster, TICK, fast_options, new_address};
+use crate::cluster::{Cluster, TICK, fast_options, new_address, prepared};
 use crate::logging::warning;
 use crate::machine::Counter;
 use crate::operator::{has, write};
@@ -35,7 +35,7 @@ fn options_with_service(cluster: &Cluster, number: u64, sockets: &[SocketAddr]) 
 }
 
 fn sockets(cluster: &Cluster) -> Vec<SocketAddr> {
-    Vec::from_iter(cluster.seeds.iter().map(|seed| seed.parse().unwrap()))
+    Vec::from_iter(cluster.seeds().iter().map(|seed| seed.parse().unwrap()))
 }
 
 async fn assert_init_lacks_evidence(node: &Node<Counter>, reason: &str) {
@@ -57,11 +57,11 @@ async fn only_seed_refuses_init_after_the_loss_of_its_store() {
     let node = cluster.start(1).await;
 
     let error = assert_fails(node.init().await, ErrorKind::AlreadyExists, "invite it");
-    let names_caller = |number| error.to_string().contains(&cluster.addresses[&number]);
+    let names_caller = |number| error.to_string().contains(&cluster.address(number));
     assert!(names_caller(2) || names_caller(3), "{error}");
     assert_eq!(node.status().phase, Phase::Empty);
 
-    let invited = NewMember::voter(&cluster.addresses[&1]);
+    let invited = NewMember::voter(cluster.address(1));
     assert_eq!(cluster.node(3).add(invited).await.unwrap(), 1);
     assert!(has(&node, "x").await);
 }
@@ -81,11 +81,11 @@ async fn neither_a_wiped_leader_nor_a_node_with_that_seed_accepts_init() {
 /// Regression: the seed did not know node 2, and advised and accepted a second `init`.
 #[tokio::test]
 async fn seed_refuses_init_after_that_of_a_node_which_is_no_seed() {
-    let mut cluster: Cluster = Cluster::new(1);
+    let mut cluster = prepared(1);
     let seed = cluster.start(1).await;
     cluster.start(2).await.init().await.unwrap();
 
-    warning(&cluster.addresses[&1], "add the caller to its seeds").await;
+    warning(&cluster.address(1), "add the caller to its seeds").await;
     assert_fails(seed.init().await, ErrorKind::AlreadyExists, "node 2 at");
 }
 
@@ -100,8 +100,8 @@ async fn init_succeeds_once_the_calling_cluster_is_stopped() {
         "stop its nodes",
     );
 
-    cluster.stop(2).await;
-    cluster.stop(3).await;
+    cluster.kill(2).await;
+    cluster.kill(3).await;
 
     // A last call can still be on its way.
     until("a new cluster", async || node.init().await.ok()).await;
@@ -113,14 +113,14 @@ async fn log_suggests_no_init_that_the_node_would_refuse() {
     cluster.wipe(1).await;
     cluster.start(1).await;
 
-    let waits = format!("{} waits", cluster.addresses[&1]);
+    let waits = format!("{} waits", cluster.address(1));
     let line = warning(&waits, "lost its store").await;
     assert!(!line.contains("run init"), "{line}");
 }
 
 #[tokio::test]
 async fn init_waits_for_callers_unless_the_system_has_chosen_the_port() {
-    let mut cluster: Cluster = Cluster::new(0);
+    let mut cluster = prepared(0);
     let slow_tick = std::time::Duration::from_secs(60);
 
     let known = fast_options(&new_address()).tick(slow_tick);
@@ -133,7 +133,7 @@ async fn init_waits_for_callers_unless_the_system_has_chosen_the_port() {
 
 #[tokio::test]
 async fn init_waits_for_the_server_of_the_application() {
-    let mut cluster: Cluster = Cluster::new(1);
+    let mut cluster = prepared(1);
     let options = cluster.options(1).without_listener();
     let node = cluster.start_with(1, options).await;
     assert_init_lacks_evidence(&node, "serve its port").await;
@@ -146,7 +146,7 @@ async fn init_waits_for_the_server_of_the_application() {
 /// succeeded. The name also has an address in an IP family that no node uses.
 #[tokio::test]
 async fn nodes_ask_all_addresses_of_a_seed() {
-    let mut cluster: Cluster = Cluster::new(3);
+    let mut cluster = prepared(3);
     let mut sockets = sockets(&cluster);
     sockets.push(SocketAddr::new(
         Ipv6Addr::LOCALHOST.into(),
@@ -157,7 +157,7 @@ async fn nodes_ask_all_addresses_of_a_seed() {
         let options = options_with_service(&cluster, number, &sockets);
         cluster.start_with(number, options).await;
     }
-    assert_init_lacks_evidence(cluster.node(2), &cluster.addresses[&3]).await;
+    assert_init_lacks_evidence(cluster.node(2), &cluster.address(3)).await;
 
     let options = options_with_service(&cluster, 3, &sockets);
     cluster.start_with(3, options).await.init().await.unwrap();
@@ -170,16 +170,18 @@ async fn nodes_ask_all_addresses_of_a_seed() {
 /// Regression: concurrent inits behind a balancer created several clusters.
 #[tokio::test]
 async fn load_balancer_serves_for_joins_but_not_for_init() {
-    let mut cluster: Cluster = Cluster::new(3);
-    let balancer = Proxy::new(&cluster.seeds).await;
-    cluster.seeds = vec![balancer.address.clone()];
+    let mut cluster = prepared(3);
+    let balancer = Proxy::new(&cluster.seeds()).await;
+    cluster.set_seeds(vec![balancer.address.clone()]);
     for number in 1..=3 {
         cluster.start(number).await;
     }
     assert_init_lacks_evidence(cluster.node(1), "as a load balancer would").await;
 
-    cluster.stop(1).await;
-    let direct = cluster.options(1).seeds(cluster.addresses.values().take(3));
+    cluster.kill(1).await;
+    let direct = cluster
+        .options(1)
+        .seeds([1, 2, 3].map(|number| cluster.address(number)));
     cluster.start_with(1, direct).await.init().await.unwrap();
     cluster.wait_for_voters(&[1, 2, 3]).await;
 }

@@ -5,7 +5,7 @@ use std::slice;
 use raft_rocks_grpc::{Consistency, Node, Options, Phase};
 use raft_rocks_testkit::until;
 
-use crate::cluster::{Cluster, new_address};
+use crate::cluster::{customize, new_address, prepared};
 use crate::logging::OwnLines;
 use crate::machine::{COUNTS, Counter, count};
 use crate::operator::{has, noise, quick_elections, wait_until_running, write};
@@ -33,8 +33,8 @@ async fn compact_log(node: &Node<Counter>) {
 /// entries than the others keep.
 #[tokio::test]
 async fn joiner_and_lagging_member_receive_a_snapshot() {
-    let mut cluster: Cluster = Cluster::new(1);
-    cluster.customize = short_log;
+    let mut cluster = prepared(1);
+    customize(&mut cluster, short_log);
     let mut cluster = cluster.formed().await;
     cluster.node(1).propose("alone").await.unwrap();
     compact_log(cluster.node(1)).await;
@@ -44,7 +44,7 @@ async fn joiner_and_lagging_member_receive_a_snapshot() {
     cluster.wait_for_voters(&[1, 2, 3]).await;
     assert_eq!(count(cluster.node(3), "alone").await, 1);
 
-    cluster.stop(3).await;
+    cluster.kill(3).await;
     write(cluster.node(1), "missed").await;
     compact_log(cluster.node(1)).await;
     compact_log(cluster.node(2)).await;
@@ -57,8 +57,8 @@ async fn joiner_and_lagging_member_receive_a_snapshot() {
 /// The connection to a joiner stays open, but swallows all data after a part of the snapshot.
 #[tokio::test]
 async fn interrupted_snapshot_is_sent_again() {
-    let mut cluster: Cluster = Cluster::new(1);
-    cluster.customize = short_log;
+    let mut cluster = prepared(1);
+    customize(&mut cluster, short_log);
     let mut cluster = cluster.formed().await;
     let large = noise(1, 3 * MIB);
     cluster.node(1).propose(large.clone()).await.unwrap();
@@ -67,7 +67,7 @@ async fn interrupted_snapshot_is_sent_again() {
     let listen = new_address();
     let proxy = Proxy::new(slice::from_ref(&listen)).await;
     proxy.set_new_connections(Relay::Slowly);
-    cluster.addresses.insert(2, proxy.address.clone());
+    cluster.set_address(2, proxy.address.clone());
     let options = cluster.options(2).listen_on(listen);
     let lines = OwnLines::record();
     let joiner = cluster.start_with(2, options).await;

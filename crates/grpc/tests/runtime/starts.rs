@@ -2,18 +2,18 @@
 
 use raft_rocks_grpc::{ErrorKind, Node, Phase};
 
-use crate::cluster::{Cluster, fast_options};
+use crate::cluster::{customize, fast_options, prepared};
 use crate::logging::warning;
 use crate::machine::Counter;
-use crate::operator::{SHORT_TIMEOUT, has, quick_elections, raft_id, write};
+use crate::operator::{SHORT_TIMEOUT, bare_options, has, quick_elections, raft_id, write};
 use crate::steady::assert_fails;
 
 /// Regression: the first node created a second cluster on its new volume, and the others joined
 /// that one when their volumes were replaced.
 #[tokio::test]
 async fn unchanged_options_keep_the_data_when_all_volumes_are_replaced() {
-    let mut cluster: Cluster = Cluster::new(3).with_tls();
-    cluster.customize = quick_elections;
+    let mut cluster = prepared(3).with_tls();
+    customize(&mut cluster, quick_elections);
     let mut cluster = cluster.formed().await;
     write(cluster.node(1), "x").await;
 
@@ -29,17 +29,17 @@ async fn unchanged_options_keep_the_data_when_all_volumes_are_replaced() {
 
 #[tokio::test]
 async fn restart_needs_no_seeds_or_number_but_refuses_another_number() {
-    let mut cluster: Cluster = Cluster::new(2).formed().await;
+    let mut cluster = prepared(2).formed().await;
     write(cluster.node(1), "x").await;
-    cluster.stop(1).await;
-    cluster.stop(2).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
 
     let mistaken = Node::start(cluster.dir(1), Counter, cluster.options(2)).await;
     assert_fails(mistaken, ErrorKind::InvalidInput, "belongs to node 1");
 
     for number in 1..=2 {
         let node = cluster
-            .start_with(number, cluster.bare_options(number))
+            .start_with(number, bare_options(&cluster, number))
             .await;
         assert_eq!(node.status().number, Some(number));
         assert_fails(
@@ -53,17 +53,13 @@ async fn restart_needs_no_seeds_or_number_but_refuses_another_number() {
 
 #[tokio::test]
 async fn empty_node_logs_its_wait_and_init_needs_every_seed() {
-    let mut cluster: Cluster = Cluster::new(3);
+    let mut cluster = prepared(3);
     cluster.start(2).await;
     let node = cluster.start(1).await;
 
-    let line = warning(
-        &format!("{} waits", cluster.addresses[&1]),
-        "cannot connect",
-    )
-    .await;
+    let line = warning(&format!("{} waits", cluster.address(1)), "cannot connect").await;
     assert!(!line.contains("run init"), "{line}");
-    assert!(line.contains(&cluster.addresses[&2]) && line.contains(&cluster.addresses[&3]));
+    assert!(line.contains(&cluster.address(2)) && line.contains(&cluster.address(3)));
 
     let error = node.with_timeout(SHORT_TIMEOUT).init().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
@@ -76,9 +72,9 @@ async fn empty_node_logs_its_wait_and_init_needs_every_seed() {
 
 #[tokio::test]
 async fn empty_node_neither_joins_nor_creates_a_cluster_if_its_seeds_have_two() {
-    let mut cluster: Cluster = Cluster::new(3);
+    let mut cluster = prepared(3);
     for number in 1..=2 {
-        let options = cluster.bare_options(number).number(number);
+        let options = bare_options(&cluster, number).number(number);
         cluster
             .start_with(number, options)
             .await
@@ -88,7 +84,7 @@ async fn empty_node_neither_joins_nor_creates_a_cluster_if_its_seeds_have_two() 
     }
 
     let node = cluster.start(3).await;
-    warning(&cluster.addresses[&3], "different clusters").await;
+    warning(&cluster.address(3), "different clusters").await;
     assert_fails(
         node.init().await,
         ErrorKind::AlreadyExists,
@@ -99,7 +95,7 @@ async fn empty_node_neither_joins_nor_creates_a_cluster_if_its_seeds_have_two() 
 
 #[tokio::test]
 async fn concurrent_inits_create_one_cluster() {
-    let mut cluster: Cluster = Cluster::new(3);
+    let mut cluster = prepared(3);
     for number in 1..=3 {
         cluster.start(number).await;
     }
@@ -116,16 +112,16 @@ async fn concurrent_inits_create_one_cluster() {
 
 #[tokio::test]
 async fn init_recognises_its_own_alias_among_the_seeds() {
-    let mut cluster: Cluster = Cluster::new(1);
-    cluster.seeds = vec![cluster.addresses[&1].replace("127.0.0.1", "localhost")];
+    let mut cluster = prepared(1);
+    cluster.set_seeds(vec![cluster.address(1).replace("127.0.0.1", "localhost")]);
     cluster.start(1).await.init().await.unwrap();
 }
 
 #[tokio::test]
 async fn joiner_announces_the_port_that_the_system_has_chosen() {
-    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    let mut cluster = prepared(1).formed().await;
     cluster
-        .start_with(2, fast_options("127.0.0.1:0").seeds(&cluster.seeds))
+        .start_with(2, fast_options("127.0.0.1:0").seeds(cluster.seeds()))
         .await;
     cluster.wait_for_voters(&[1, 2]).await;
 }
@@ -134,24 +130,24 @@ async fn joiner_announces_the_port_that_the_system_has_chosen() {
 /// nothing said so. They cannot stop, because a forced cluster looks the same.
 #[tokio::test]
 async fn clusters_of_one_with_common_seeds_report_each_other() {
-    let mut cluster: Cluster = Cluster::new(3);
+    let mut cluster = prepared(3);
     for number in 1..=3 {
-        let alone = cluster.bare_options(number).number(number);
+        let alone = bare_options(&cluster, number).number(number);
         cluster
             .start_with(number, alone)
             .await
             .init()
             .await
             .unwrap();
-        cluster.stop(number).await;
+        cluster.kill(number).await;
     }
     for number in 1..=3 {
         cluster.start(number).await;
     }
 
-    for (number, node) in &cluster.nodes {
+    for (number, node) in cluster.nodes() {
         warning(
-            &format!("{} waits", cluster.addresses[number]),
+            &format!("{} waits", cluster.address(*number)),
             "another cluster",
         )
         .await;

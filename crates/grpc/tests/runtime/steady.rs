@@ -11,7 +11,7 @@ use raft_rocks_grpc::{Consistency, Error, ErrorKind, Machine, Node, Options, Res
 use raft_rocks_testkit::DEADLINE;
 use tokio::sync::watch;
 
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{Cluster, customize, prepared_of, wait_for};
 use crate::machine::Counter;
 
 /// The timeout of a request that cannot succeed.
@@ -24,20 +24,20 @@ pub fn without_elections(options: Options) -> Options {
 }
 
 /// Prepares a cluster of counters [`without_elections`].
-pub fn steady(size: usize) -> Cluster<Counter> {
+pub fn steady(size: u64) -> Cluster<Counter> {
     steady_of(size)
 }
 
-pub fn steady_of<M: Machine + Default>(size: usize) -> Cluster<M> {
-    let mut cluster = Cluster::new(size);
-    cluster.customize = without_elections;
+pub fn steady_of<M: Machine + Default>(size: u64) -> Cluster<M> {
+    let mut cluster = prepared_of(size);
+    customize(&mut cluster, without_elections);
     cluster
 }
 
 /// Forms a cluster from the nodes that the test has started.
 pub async fn form<M: Machine + Default>(cluster: &Cluster<M>) {
     cluster.node(1).init().await.unwrap();
-    let numbers = Vec::from_iter(cluster.nodes.keys().copied());
+    let numbers = Vec::from_iter(cluster.nodes().keys().copied());
     cluster.wait_for_voters(&numbers).await;
 }
 

@@ -26,7 +26,7 @@ async fn wait_for_entry<M>(node: &Node<M>, index: u64) {
 #[tokio::test]
 async fn stop_ends_each_waiting_call_with_its_kind_while_the_thread_hangs() {
     let mut cluster = steady(2).formed().await;
-    cluster.stop(2).await;
+    cluster.kill(2).await;
     let node = cluster.node(1).with_timeout(Duration::MAX);
 
     let index = last_index(&node);
@@ -152,7 +152,7 @@ async fn failed_write_stops_the_node_and_loses_no_command() {
 #[tokio::test]
 async fn drop_of_the_last_handle_frees_the_directory_and_the_port() {
     let (mut cluster, node) = single().await;
-    cluster.nodes.clear();
+    drop(cluster.take(1));
     node.propose("x").await.unwrap();
 
     let _routes = node.routes();
@@ -191,8 +191,8 @@ async fn port_and_directory_are_free_after_a_stop() {
         let tls = cluster.tls(raft_rocks_grpc::Party::Client);
         for _ in 0..3 {
             cluster.start(1).await;
-            let _client = AdminClient::connect(&cluster.addresses[&1], tls.as_ref()).await;
-            cluster.stop(1).await;
+            let _client = AdminClient::connect(&cluster.address(1), tls.as_ref()).await;
+            cluster.kill(1).await;
         }
     }
 }
@@ -207,7 +207,7 @@ async fn silent_connection_is_closed_and_does_not_block_the_stop() {
     let mut connections = Vec::new();
     for cluster in &clusters {
         for sent in ["", "PRI"] {
-            let mut connection = TcpStream::connect(&cluster.addresses[&1]).await.unwrap();
+            let mut connection = TcpStream::connect(&cluster.address(1)).await.unwrap();
             connection.write_all(sent.as_bytes()).await.unwrap();
             connections.push(connection);
         }
@@ -219,11 +219,11 @@ async fn silent_connection_is_closed_and_does_not_block_the_stop() {
     }
 
     let [mut plain, _] = clusters;
-    let mut late = TcpStream::connect(&plain.addresses[&1]).await.unwrap();
+    let mut late = TcpStream::connect(&plain.address(1)).await.unwrap();
     late.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         .await
         .unwrap();
     late.read_u8().await.unwrap();
-    plain.stop(1).await;
+    plain.kill(1).await;
     let _ = in_time(late.read_to_end(&mut Vec::new())).await;
 }

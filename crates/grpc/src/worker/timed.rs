@@ -1,0 +1,107 @@
+//! The application's machine, as the node runs it.
+
+use std::io::{Read, Write};
+use std::time::{Duration, Instant};
+
+use raft_rocks::node::{
+    Context, DataLocation, DurableNode, FrozenState, MachineResult, StateMachine,
+};
+
+use crate::machine::Applied;
+
+/// The time in `apply` after which earlier commands count half in the average.
+const HALF_LIFE: Duration = Duration::from_millis(100);
+
+pub(super) type TimedNode<M> = DurableNode<Timed<M>>;
+
+/// Measures the time of each `apply`, and adds the index to its output.
+pub(super) struct Timed<M> {
+    pub machine: M,
+    /// The index of external data at the start. The node's applied index can be lower at first.
+    initial_index: u64,
+    /// The time and the number of the recent commands.
+    recent_seconds: f64,
+    recent_count: f64,
+}
+
+impl<M: StateMachine> Timed<M> {
+    pub(super) fn new(machine: M) -> Self {
+        let initial_index = match machine.location() {
+            DataLocation::External { applied_index } => applied_index,
+            _ => 0,
+        };
+        Timed {
+            machine,
+            initial_index,
+            recent_seconds: 0.0,
+            recent_count: 0.0,
+        }
+    }
+
+    /// Returns the index of the machine's state, given the applied index of its node.
+    pub(super) fn state_index(&self, applied_index: u64) -> u64 {
+        applied_index.max(self.initial_index)
+    }
+
+    /// Returns the average time of the recent commands, or zero before the first one.
+    pub(super) fn apply_time(&self) -> Duration {
+        Duration::from_secs_f64(self.recent_seconds / self.recent_count.max(1.0))
+    }
+
+    fn record(&mut self, time: Duration) {
+        if self.recent_seconds > 2.0 * HALF_LIFE.as_secs_f64() {
+            self.recent_seconds /= 2.0;
+            self.recent_count /= 2.0;
+        }
+
+        self.recent_seconds += time.as_secs_f64();
+        self.recent_count += 1.0;
+    }
+}
+
+// A default method here would hide that of the application.
+#[deny(clippy::missing_trait_methods)]
+impl<M: StateMachine> StateMachine for Timed<M> {
+    type Output = Applied<M::Output>;
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Self::Output> {
+        let started = Instant::now();
+        let output = self.machine.apply(command, context)?;
+        self.record(started.elapsed());
+
+        let index = context.index();
+        Ok(Applied { index, output })
+    }
+
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        self.machine.check_command(command)
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
+        self.machine.snapshot(out, context)
+    }
+
+    fn freeze(&mut self, context: &Context) -> MachineResult<Option<FrozenState>> {
+        self.machine.freeze(context)
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        self.machine.restore(snapshot, context)
+    }
+
+    fn reload(&mut self, context: &Context) -> MachineResult<()> {
+        self.machine.reload(context)
+    }
+
+    fn location(&self) -> DataLocation {
+        self.machine.location()
+    }
+
+    fn row_families(&self) -> Option<Vec<&str>> {
+        self.machine.row_families()
+    }
+
+    fn sync(&mut self, index: u64) -> MachineResult<bool> {
+        self.machine.sync(index)
+    }
+}
