@@ -80,17 +80,9 @@ async fn serve(
     let options = options.metadata(addresses.to_metadata());
     let node = Node::start(&config.dir, Strings, options).await?;
 
-    let service = Arc::new(Service::new(node.clone(), config.clone(), tls));
+    let service = Service::new(node.clone(), config.clone(), tls);
     let stop = signalled.child_token();
-    let mut servers = JoinSet::new();
-
-    let listener = ports.redis.listen().context("cannot listen on --listen")?;
-    servers.spawn(resp::serve(listener, Arc::clone(&service), stop.clone()));
-    if let Some(port) = ports.http {
-        let listener = port.listen().context("cannot listen on --http-listen")?;
-        let server = http::serve(listener, service, metrics.clone(), stop.clone());
-        servers.spawn(server);
-    }
+    let servers = ports.serve(service, metrics, &stop)?;
 
     log_addresses(&addresses, &node.status().address);
     stop.run_until_cancelled(follow_phases(&node, config)).await;
@@ -136,13 +128,13 @@ fn log_addresses(addresses: &Addresses, peer_address: &str) {
     }
 }
 
-struct Ports {
+pub struct Ports {
     redis: Port,
     http: Option<Port>,
 }
 
 impl Ports {
-    async fn bind(config: &Config) -> anyhow::Result<Self> {
+    pub async fn bind(config: &Config) -> anyhow::Result<Self> {
         let bind = async |flag: &str, address: &str| {
             Port::bind(address).await.with_context(|| {
                 format!("cannot listen on {address}; give {flag} a free port of this machine")
@@ -157,8 +149,32 @@ impl Ports {
         Ok(Ports { redis, http })
     }
 
+    /// Listens, and spawns the servers of both protocols, which run until `stop`.
+    pub fn serve(
+        self,
+        service: Service,
+        metrics: &PrometheusHandle,
+        stop: &CancellationToken,
+    ) -> anyhow::Result<JoinSet<()>> {
+        let service = Arc::new(service);
+        let mut servers = JoinSet::new();
+
+        let listener = self.redis.listen().context("cannot listen on --listen")?;
+        servers.spawn(resp::serve(listener, Arc::clone(&service), stop.clone()));
+        if let Some(port) = self.http {
+            let listener = port.listen().context("cannot listen on --http-listen")?;
+            servers.spawn(http::serve(
+                listener,
+                service,
+                metrics.clone(),
+                stop.clone(),
+            ));
+        }
+        Ok(servers)
+    }
+
     /// Returns the addresses that the node publishes.
-    fn addresses(&self, config: &Config) -> anyhow::Result<Addresses> {
+    pub fn addresses(&self, config: &Config) -> anyhow::Result<Addresses> {
         let published = |given: &Option<String>, port: &Port| match given {
             Some(address) => Ok(address.clone()),
             None => port.address().map(|address| address.to_string()),

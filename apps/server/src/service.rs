@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft_rocks::PinnedReader;
-use raft_rocks_grpc::{AdminClient, Consistency, ErrorKind, NewMember, Node, Phase, Status, Tls};
+use raft_rocks_grpc::{
+    AdminClient, Consistency, ErrorKind, NewMember, Node, Phase, Rows, Status, Tls,
+};
 use tokio::task::spawn_blocking;
 
 use crate::config::{Config, ReadLevel, Redirect};
@@ -113,7 +115,7 @@ impl Service {
     }
 
     /// Returns the rows of a leader at once. A follower first catches up with its leader.
-    async fn rows_of_leader(&self) -> raft_rocks_grpc::Result<PinnedReader> {
+    async fn rows_of_leader(&self) -> raft_rocks_grpc::Result<Rows> {
         match self.node.rows(Consistency::Leader).await {
             Err(error) if error.kind() == ErrorKind::NotLeader => {
                 self.node.rows(Consistency::Linearizable).await
@@ -250,7 +252,7 @@ pub struct Newcomer {
 }
 
 /// The map at one moment. Later writes do not change it.
-pub struct View(Arc<PinnedReader>);
+pub struct View(Arc<Rows>);
 
 impl View {
     /// Calls `read` on a thread that may block on the disk, which tokio's workers must not.

@@ -1,21 +1,22 @@
-//! Nodes in real processes, for the tests and the benchmark. Each call panics if a node misbehaves.
+//! Nodes for the tests and the benchmark. Each call panics if a node misbehaves.
+//!
+//! The tests of the protocols use [`InProcess`]. Those of signals, exits, restarts, flags and memory
+//! need a [`Server`], which is a real process.
 #![expect(clippy::expect_used, reason = "for tests, which may panic")]
 
+mod endpoints;
+mod in_process;
 mod process;
 
-use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_testkit::until_blocking;
 
+pub use self::endpoints::{Endpoints, exchange, free_address};
+pub use self::in_process::InProcess;
 pub use self::process::{Process, Signal, command};
-
-/// Returns an address on loopback that no other test uses.
-pub fn free_address() -> String {
-    let address = raft_rocks_testkit::free_address();
-    address.expect("a free port").to_string()
-}
 
 /// A node, whose directory and addresses outlast its process.
 pub struct Server {
@@ -23,14 +24,17 @@ pub struct Server {
     pub process: Process,
     /// The data directory. The log of the process is next to it.
     pub dir: PathBuf,
-    /// The address for Redis clients.
-    pub redis: String,
-    /// The address for other nodes.
-    pub peer: String,
-    /// The address for HTTP clients.
-    pub http: String,
+    endpoints: Endpoints,
     program: PathBuf,
     flags: Vec<String>,
+}
+
+impl Deref for Server {
+    type Target = Endpoints;
+
+    fn deref(&self) -> &Endpoints {
+        &self.endpoints
+    }
 }
 
 impl Server {
@@ -43,9 +47,7 @@ impl Server {
         let mut server = Server {
             process: spawn(program, dir, &flags),
             dir: dir.to_owned(),
-            redis,
-            peer,
-            http,
+            endpoints: Endpoints { redis, peer, http },
             program: program.to_owned(),
             flags,
         };
@@ -69,21 +71,6 @@ impl Server {
             (has_exited || TcpStream::connect(&self.http).is_ok()).then_some(())
         });
     }
-
-    /// Sends lines with commands, and returns the replies as they are sent. Returns `None` if the
-    /// node is down, or closes the connection early.
-    pub fn ask(&self, lines: &str) -> Option<String> {
-        let replies = exchange(&self.redis, format!("{lines}\r\nQUIT\r\n").as_bytes())?;
-        replies.strip_suffix("+OK\r\n").map(str::to_owned)
-    }
-
-    /// Waits until the node is ready.
-    pub fn wait_until_ready(&self) {
-        until_blocking("a ready node", || {
-            let response = exchange(&self.http, b"GET /readyz HTTP/1.0\r\n\r\n")?;
-            response.starts_with("HTTP/1.0 200").then_some(())
-        });
-    }
 }
 
 /// Starts the voters 1 to `count` in folders of `parent`. The others join the first.
@@ -105,17 +92,6 @@ pub fn start_cluster(program: &Path, parent: &Path, count: u64, flags: &str) -> 
         node.wait_until_ready();
     }
     nodes
-}
-
-/// Sends `request`, and returns all bytes until the other side closes the connection.
-pub fn exchange(address: &str, request: &[u8]) -> Option<String> {
-    let mut stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(DEADLINE)).ok()?;
-    stream.write_all(request).ok()?;
-
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).ok()?;
-    Some(String::from_utf8_lossy(&response).into_owned())
 }
 
 fn spawn(program: &Path, dir: &Path, flags: &[String]) -> Process {

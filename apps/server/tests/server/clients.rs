@@ -6,12 +6,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_rocks_server::testing::{Process, command};
+use raft_rocks_server::testing::{InProcess, Process, command};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_work_ends;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, PROGRAM, assert_reply};
+use crate::harness::{PROGRAM, assert_reply};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/server/clients");
 /// The place of Debian's libraries for Go.
@@ -63,7 +63,7 @@ fn redis_cli_works() {
     if !is_installed("redis-cli", &["--version"]) {
         return;
     }
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let cli = format!("redis-cli -p {}", port_of(&cluster.nodes[0].redis));
 
     let script = format!(
@@ -80,7 +80,7 @@ fn redis_cli_applies_no_part_of_a_transaction() {
     if !is_installed("redis-cli", &["--version"]) {
         return;
     }
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     let port = port_of(&node.redis);
@@ -96,7 +96,7 @@ fn redis_benchmark_reports_no_errors_and_no_warnings() {
     if !is_installed("redis-benchmark", &["--version"]) {
         return;
     }
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     let mut benchmark = Command::new("redis-benchmark");
@@ -113,7 +113,7 @@ fn redis_benchmark_reports_no_errors_and_no_warnings() {
 #[test]
 fn redis_py_works_with_both_protocol_versions() {
     let Some(python) = python() else { return };
-    let cluster = Cluster::of(2, "--tick-ms 100");
+    let cluster = InProcess::of(2, "");
 
     for node in &cluster.nodes {
         let script = format!("{SCRIPTS}/redis_py.py");
@@ -128,7 +128,7 @@ fn redigo_works() {
     if !is_installed("go", &["version"]) || !is_installed("ls", &[&library]) {
         return;
     }
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
 
     let mut go = Command::new("go");
     go.args([

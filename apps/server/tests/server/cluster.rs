@@ -6,7 +6,7 @@ use std::thread;
 
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_server::testing::{Server, Signal};
+use raft_rocks_server::testing::{Endpoints, InProcess, Signal};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::harness::{
@@ -17,7 +17,7 @@ use crate::harness::{
 const DEFAULT_TICK: &str = "--tick-ms 100";
 
 /// Sends `INCR` a number of times, each after the last reply, and returns the sums.
-fn increment(node: &Server, times: usize) -> Vec<usize> {
+fn increment(node: &Endpoints, times: usize) -> Vec<usize> {
     let mut stream = TcpStream::connect(&node.redis).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut replies = BufReader::new(stream.try_clone().unwrap()).lines();
@@ -35,7 +35,7 @@ fn increment(node: &Server, times: usize) -> Vec<usize> {
 
 #[test]
 fn concurrent_increments_on_three_nodes_are_exact() {
-    let cluster = Cluster::of(3, DEFAULT_TICK);
+    let cluster = InProcess::of(3, "");
 
     let mut sums = thread::scope(|scope| {
         let nodes = cluster.nodes.iter().cycle().take(12);
@@ -154,7 +154,7 @@ fn raft_commands_list_transfer_and_remove() {
 
 #[test]
 fn address_that_two_members_share_names_neither() {
-    let cluster = Cluster::of(2, "--client-advertise localhost:1");
+    let cluster = InProcess::of(2, "--client-advertise localhost:1");
 
     assert_error(
         &cluster.nodes[0],

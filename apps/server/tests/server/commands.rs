@@ -1,12 +1,12 @@
 //! The Redis commands on one node.
 
-use raft_rocks_server::testing::exchange;
+use raft_rocks_server::testing::{InProcess, exchange};
 
-use crate::harness::{Cluster, array, assert_error, assert_reply, bulk, http};
+use crate::harness::{array, assert_error, assert_reply, bulk, http};
 
 #[test]
 fn string_commands_behave_like_redis() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     for (line, expected) in [
@@ -30,7 +30,7 @@ fn string_commands_behave_like_redis() {
 
 #[test]
 fn refused_commands_change_nothing_and_keep_the_connection() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     let largest = i64::MAX.to_string();
     node.ask(&format!("SET padded 01\r\nSET largest {largest}"));
@@ -57,7 +57,7 @@ fn refused_commands_change_nothing_and_keep_the_connection() {
 
 #[test]
 fn commands_of_connecting_clients_are_answered() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     for (line, expected) in [
@@ -79,7 +79,7 @@ fn commands_of_connecting_clients_are_answered() {
 
 #[test]
 fn pipeline_is_executed_in_order() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
 
     let mut lines = String::new();
     let mut expected = String::new();
@@ -97,7 +97,7 @@ fn pipeline_is_executed_in_order() {
 
 #[test]
 fn consecutive_writes_share_a_log_entry() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     let last_index = || http(node, "GET /cluster", "").json()["node"]["last_index"].as_u64();
 
@@ -111,7 +111,7 @@ fn consecutive_writes_share_a_log_entry() {
 /// transaction was refused, although the commands on the new connection had been applied.
 #[test]
 fn exec_without_multi_says_that_earlier_commands_were_executed() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
 
     let replies = cluster.nodes[0].ask("INCR n\r\nEXEC\r\nGET n").unwrap();
 
@@ -121,7 +121,7 @@ fn exec_without_multi_says_that_earlier_commands_were_executed() {
 
 #[test]
 fn multi_and_quit_end_the_connection_before_later_commands() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     let send = |lines: &str| exchange(&node.redis, lines.as_bytes()).unwrap();
 

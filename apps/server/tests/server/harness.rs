@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raft_rocks_server::testing::{Server, exchange, start_cluster};
+use raft_rocks_server::testing::{Endpoints, Server, exchange, start_cluster};
 use raft_rocks_testkit::until_blocking;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -65,18 +65,18 @@ pub fn array(words: &[&str]) -> String {
 }
 
 #[track_caller]
-pub fn assert_reply(node: &Server, lines: &str, expected: &str) {
+pub fn assert_reply(node: &Endpoints, lines: &str, expected: &str) {
     assert_eq!(node.ask(lines).as_deref(), Some(expected), "{lines:.100}");
 }
 
 #[track_caller]
-pub fn assert_error(node: &Server, line: &str, part: &str) {
+pub fn assert_error(node: &Endpoints, line: &str, part: &str) {
     let reply = node.ask(line).unwrap();
     assert!(reply.starts_with('-') && reply.contains(part), "{reply}");
 }
 
 /// Repeats an idempotent command until it gets this reply.
-pub fn until_reply(node: &Server, line: &str, expected: &str) {
+pub fn until_reply(node: &Endpoints, line: &str, expected: &str) {
     until_blocking(&format!("{expected:?} for {line}"), || {
         (node.ask(line)? == expected).then_some(())
     });
@@ -97,13 +97,13 @@ impl Response {
 }
 
 /// Sends a request such as `GET /livez`.
-pub fn http(node: &Server, method_and_path: &str, body: &str) -> Response {
+pub fn http(node: &Endpoints, method_and_path: &str, body: &str) -> Response {
     let host = format!("Host: {}", node.http);
     http_with_headers(node, method_and_path, &[&host], body)
 }
 
 pub fn http_with_headers(
-    node: &Server,
+    node: &Endpoints,
     method_and_path: &str,
     headers: &[&str],
     body: &str,
@@ -124,7 +124,7 @@ pub fn http_with_headers(
 }
 
 /// Returns the ids of the members that a node knows.
-pub fn member_ids(node: &Server) -> Vec<u64> {
+pub fn member_ids(node: &Endpoints) -> Vec<u64> {
     let cluster = http(node, "GET /cluster", "").json();
     let members = cluster["members"].as_array().unwrap().iter();
     Vec::from_iter(members.map(|member| member["id"].as_u64().unwrap()))

@@ -1,6 +1,6 @@
 //! The HTTP API.
 
-use raft_rocks_server::testing::Server;
+use raft_rocks_server::testing::{Endpoints, InProcess};
 use raft_rocks_testkit::until_blocking;
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ fn value_is_read_at_all_nodes() {
 
 #[test]
 fn invalid_requests_change_nothing() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     for (request, body, status) in [
@@ -58,7 +58,7 @@ fn invalid_requests_change_nothing() {
 
 #[test]
 fn pages_of_other_sites_and_unknown_hosts_are_refused() {
-    let cluster = Cluster::single("--http-host raft.test --http-advertise own.test:80");
+    let cluster = InProcess::of(1, "--http-host raft.test --http-advertise own.test:80");
     let node = &cluster.nodes[0];
 
     for (headers, status) in [
@@ -150,7 +150,7 @@ fn metrics_are_those_of_the_library_with_histograms() {
     assert!(metrics.contains("_seconds_bucket{"), "{metrics}");
 }
 
-fn eosc(node: &Server, path: &str, body: Value) -> Value {
+fn eosc(node: &Endpoints, path: &str, body: Value) -> Value {
     http(node, &format!("POST /raft/api/{path}"), &body.to_string()).json()
 }
 
@@ -197,7 +197,7 @@ fn eosc_clients_set_values_and_change_members() {
 
 #[test]
 fn eosc_failures_have_an_envelope_and_a_code() {
-    let cluster = Cluster::of(1, "");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     for (path, body, code) in [

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use raft_rocks_server::testing::{Server, exchange};
+use raft_rocks_server::testing::{InProcess, Server, exchange};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::harness::{Cluster, array, assert_error, assert_reply, bulk, http, until_reply};
@@ -20,7 +20,7 @@ fn peak_memory(node: &Server) -> Option<usize> {
 
 #[test]
 fn largest_key_and_value_are_stored_and_larger_ones_refused() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     let key = "k".repeat(4096);
     let value = "v".repeat(MIB);
@@ -42,7 +42,7 @@ fn largest_key_and_value_are_stored_and_larger_ones_refused() {
 
 #[test]
 fn protocol_error_follows_the_earlier_replies_and_ends_the_connection() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
 
     for (sent, part) in [
@@ -108,7 +108,7 @@ fn idle_connections_free_their_buffers() {
 /// Regression: such clients kept their places forever, and so made `/livez` fail.
 #[test]
 fn http_client_that_does_not_read_is_disconnected() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     node.ask(&array(&["SET", "k", &"v".repeat(MIB)]));
 
@@ -121,7 +121,7 @@ fn http_client_that_does_not_read_is_disconnected() {
 
 #[test]
 fn keys_refuses_an_oversized_reply() {
-    let cluster = Cluster::single("");
+    let cluster = InProcess::of(1, "");
     let node = &cluster.nodes[0];
     let sets = (0..2100).map(|number| format!("SET {number:04096} v\r\n"));
     node.ask(&String::from_iter(sets));

@@ -1,4 +1,4 @@
-//! Tests of the program, in real processes.
+//! Tests of the protocols in one process, and of the program in real processes.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
