@@ -1,100 +1,75 @@
 //! The recipes and warnings of the guide, on clusters.
 
-#[allow(dead_code, reason = "the tests do not call `main`")]
-#[path = "../../examples/lock_service.rs"]
-mod lock_service;
-
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Sender, channel};
 
 use raft_rocks::ErrorKind::InvalidInput;
-use raft_rocks::node::{Context, MachineResult, MachineTester, Outcome, Role, RowMachine};
+use raft_rocks::node::{Context, MachineResult, Outcome, Role, RowMachine};
 
-use self::lock_service::{CLIENTS, Change, LOCKS, Locks, Timers};
 use crate::common::assert_refused;
 use crate::harness::counters::Place;
 use crate::harness::group::Group;
 use crate::harness::setup::MIB;
 use crate::harness::{Cluster, Node};
 
-fn unwatched() -> Locks {
-    Locks::new(channel().0)
+const NAMES: &str = "names";
+
+/// Stores each name, and notifies a watcher. Version 2 adds the command `!forget`.
+struct Names {
+    version: u32,
+    changes: Sender<Vec<u8>>,
 }
 
-fn lock_service() -> Group<Locks> {
-    let mut group = Group::new(&[LOCKS, CLIENTS]);
-    group.bootstrap(3, unwatched);
+impl RowMachine for Names {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![NAMES]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<()> {
+        match command {
+            b"!forget" if self.version >= 2 => context.delete_range(NAMES, ..),
+            [b'!', ..] => return Err("this version does not know the command".into()),
+            name => {
+                context.put(NAMES, name, []);
+                drop(self.changes.send(name.into()));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unwatched(version: u32) -> Names {
+    let changes = channel().0;
+    Names { version, changes }
+}
+
+fn group_of_version_2() -> Group<Names> {
+    let mut group = Group::new(&[NAMES]);
+    group.bootstrap(3, || unwatched(2));
     group
 }
 
 #[test]
-fn replicas_of_the_lock_service_agree() {
-    let new_machine = || Locks::new(channel().0);
-    let commands = [
-        "acquire printer alice 1 20",
-        "acquire printer bob 1 20",
-        "release printer 1",
-        "acquire printer alice 1 20",
-        "acquire printer bob 2 20",
-    ];
-
-    MachineTester::check(new_machine, &commands, |locks, _| Ok(locks.leases.clone())).unwrap();
-}
-
-#[test]
-fn repeated_request_has_its_first_output_under_a_new_leader() {
-    let mut group = lock_service();
-    assert_eq!(group.apply("acquire printer alice 1 20"), "token 3");
-    assert_eq!(group.apply("release printer 3"), "released");
-
-    group.nodes.remove(&1);
-    group.wait_seconds(3);
-
-    assert_eq!(group.apply("acquire printer alice 1 20"), "token 3");
-    assert_eq!(group.rows(2, LOCKS), []);
-}
-
-/// Node 2 knows the lease only from its `reload`, and takes the lead halfway through it.
-#[test]
-fn lease_expires_on_all_members_a_full_time_after_a_change_of_leader() {
-    let mut group = lock_service();
-    let mut timers: [Timers; 3] = Default::default();
-    let mut locks_after = |group: &mut Group<Locks>, ticks| {
-        for _ in 0..ticks {
-            for (timers, node) in timers.iter_mut().zip(group.nodes.values_mut()) {
-                timers.tick(node);
-            }
-            group.tick();
-        }
-        [1, 2, 3].map(|id| group.rows(id, LOCKS).len())
-    };
-    group.apply("acquire printer alice 1 20");
-    group.restart(2, unwatched());
-    locks_after(&mut group, 10);
-
-    group.node(1).hand_over_to(2).unwrap();
-
-    assert_eq!(locks_after(&mut group, 20), [1; 3]);
-    assert_eq!(locks_after(&mut group, 5), [0; 3]);
-}
-
-#[test]
 fn watcher_on_a_follower_finds_the_row_of_each_change() {
-    let mut group = lock_service();
-    let (sender, changes) = channel();
-    group.restart(3, Locks::new(sender));
-    assert_eq!(changes.try_recv(), Ok(Change::All));
+    let mut group = group_of_version_2();
+    let (changes, watched) = channel();
+    group.restart(
+        3,
+        Names {
+            version: 2,
+            changes,
+        },
+    );
     for number in 0..1000 {
-        group
-            .node(1)
-            .propose(format!("acquire {number} alice {number} 20"))
-            .unwrap();
+        group.node(1).propose(number.to_string()).unwrap();
     }
 
     let mut found = 0;
     while group.exchange() {
         let database = group.node(3).storage().store().database();
-        while let Ok(Change::Lock(lock)) = changes.try_recv() {
-            found += usize::from(database.get(LOCKS, lock).unwrap().is_some());
+        while let Ok(name) = watched.try_recv() {
+            found += usize::from(database.get(NAMES, name).unwrap().is_some());
         }
     }
 
@@ -104,54 +79,28 @@ fn watcher_on_a_follower_finds_the_row_of_each_change() {
 /// The leader acknowledges a command, and fails before the followers learn of its commit.
 #[test]
 fn leading_term_waits_for_the_commands_of_earlier_terms() {
-    let mut group = lock_service();
-    group.node(1).propose("acquire printer alice 1 20").unwrap();
+    let mut group = group_of_version_2();
+    group.node(1).propose("alice").unwrap();
     group.exchange();
     group.exchange();
     assert_eq!(group.node(1).handle_readies(drop).unwrap().len(), 1);
     group.nodes.remove(&1);
 
     // Without a leader, the restarted node grants its vote at once.
-    group.restart(3, unwatched());
+    group.restart(3, unwatched(2));
     group.node(2).campaign();
     while group.node(2).status().role != Role::Leader {
         assert!(group.exchange());
     }
-    assert!(group.node(2).machine().leases.is_empty());
+    assert_eq!(group.rows(2, NAMES), []);
     assert_eq!(group.node(2).leading_term(), None);
 
     group.settle();
-    assert_eq!(group.node(2).machine().leases.len(), 1);
+    assert_eq!(group.rows(2, NAMES).len(), 1);
     assert_eq!(
         [2, 3].map(|id| group.node(id).leading_term()),
         [Some(3), None]
     );
-}
-
-/// The lock service, whose version 2 adds the command `forget`.
-struct Release {
-    locks: Locks,
-    version: u32,
-}
-
-impl RowMachine for Release {
-    type Output = String;
-
-    fn families(&self) -> Vec<&str> {
-        self.locks.families()
-    }
-
-    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<String> {
-        if self.version >= 2 && command == b"forget" {
-            context.delete_range(CLIENTS, ..);
-            return Ok(String::new());
-        }
-        self.locks.apply(command, context)
-    }
-
-    fn reload(&mut self, context: &Context) -> MachineResult<()> {
-        self.locks.reload(context)
-    }
 }
 
 /// The new command is used while node 3 still has version 1.
@@ -159,23 +108,18 @@ impl RowMachine for Release {
 /// Regression: the guide advised to refuse it in the output, and the replicas diverged.
 #[test]
 fn old_version_stops_at_a_new_command_and_is_right_after_its_upgrade() {
-    let release = |version| Release {
-        locks: unwatched(),
-        version,
-    };
-    let mut group = Group::new(&[LOCKS, CLIENTS]);
-    group.bootstrap(3, || release(2));
-    group.restart(3, release(1));
+    let mut group = group_of_version_2();
+    group.restart(3, unwatched(1));
 
-    group.apply("acquire printer alice 1 20");
-    group.apply("forget");
-    group.apply("acquire scanner bob 1 20");
+    group.apply("alice");
+    group.apply("!forget");
+    group.apply("bob");
     assert!(group.errors[&3].to_string().contains("does not know"));
 
-    group.restart(3, release(2));
+    group.restart(3, unwatched(2));
     group.wait_seconds(1);
-    assert_eq!([1, 2, 3].map(|id| group.rows(id, CLIENTS).len()), [1; 3]);
-    assert_eq!(group.rows(3, LOCKS), group.rows(1, LOCKS));
+    assert_eq!([1, 2, 3].map(|id| group.rows(id, NAMES).len()), [1; 3]);
+    assert_eq!(group.rows(3, NAMES), group.rows(1, NAMES));
 }
 
 /// Two initial members have the same counters, but other bytes in their snapshots.
