@@ -314,12 +314,13 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     // Both scans must find nothing, so each fails at its first key.
     let group_keys = keys::group_range(group);
     let records = &db.records;
-    records.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
+    let _ = records.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
         Err(lost_first_index(key))
     })?;
-    records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
+    let _ = records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
         Err(lost_first_index(&keys::entry(group, index)))
-    })
+    })?;
+    Ok(())
 }
 
 /// Checks that the records of the first and the last index describe a possible log. The *truncated
@@ -391,7 +392,7 @@ fn scan_log(
                 scan.visit(index, value)
             });
         match result {
-            Ok(()) => break,
+            Ok(_) => break,
             Err(e) if is_unreadable(&e) && scan.terms.last() < last.last_index => {
                 scan.push(Err(e))?;
             }

@@ -133,7 +133,7 @@ impl Db {
         const RECORD_OVERHEAD_BYTES: usize = 12;
 
         let mut bytes = 0;
-        self.records.scan_in(
+        let _ = self.records.scan_in(
             family,
             scan_options(ScanLength::Long),
             low,

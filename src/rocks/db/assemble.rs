@@ -213,10 +213,12 @@ impl Db {
             }
             Some(_) => {}
             // A family without a format record must be empty.
-            None => self.records.scan_records(b"", None, |key, _| {
-                let found = format!("none, but a key {}", keys::display(key));
-                Err(format_record::corrupt("a format record", found))
-            })?,
+            None => {
+                let _ = self.records.scan_records(b"", None, |key, _| {
+                    let found = format!("none, but a key {}", keys::display(key));
+                    Err(format_record::corrupt("a format record", found))
+                })?;
+            }
         }
 
         let is_new = stored_format.is_none();

@@ -14,7 +14,6 @@
 //!
 //! The [parent module](super) defines cuts and orphans.
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -37,10 +36,11 @@ use crate::rocks::db::assemble::{OpenConditions, OpenMode, Recovered};
 use crate::rocks::db::{Db, Locks};
 use crate::rocks::format_record;
 use crate::rocks::options::{open, open_briefly, writable_options};
+use crate::rocks::records::Records;
 use crate::rocks::space::COMPACTION_BYTES_MAX;
 use crate::rocks::space::deleter::Deletion;
-use crate::rocks::space::reserve::{ReserveFile, SpaceChange, open_releasing_reserve_files};
-use crate::rocks::wal::files as wal_files;
+use crate::rocks::space::reserve::{ReserveFile, SpaceChange, free_space_after};
+use crate::rocks::wal::{Wal, files as wal_files};
 
 /// A locked store that has passed the checks of the plan. Its files are still unchanged.
 pub(crate) struct PlannedOpen {
@@ -242,47 +242,59 @@ impl PlannedOpen {
             }
         }
 
-        let old_wals = Cell::new(old_wals);
-        let was_attempted = Cell::new(false);
-        let attempt = || {
-            // The attempt owns the old WALs, so that a failure closes them and frees their space.
-            let old_wals = old_wals.take();
-
-            // Only a lack of space causes a retry. A retry therefore treats space as scarce even
-            // against the prediction, which cannot see a disk quota.
-            let is_retry = was_attempted.replace(true);
-            let mut options = options.clone();
-            if forecast.is_wal_space_scarce || is_retry {
-                // A WAL that waits to be recycled would keep its space.
-                options.recycle_wal = false;
+        let mut attempt = Attempt::First;
+        let (wal, records) = loop {
+            match self.try_open(options, mode, &forecast, attempt) {
+                Ok(parts) => break parts,
+                Err(error) => {
+                    // Closing the old WALs frees their space too.
+                    old_wals.clear();
+                    free_space_after(error, &reserve_files)?;
+                    attempt = Attempt::Retry;
+                }
             }
-            let conditions = OpenConditions {
-                mode,
-                was_corrupt: self.dir.join(CORRUPTION_FILE).exists(),
-                is_scarce: forecast.is_sst_space_scarce || is_retry,
-            };
-
-            // A retry needs a new plan, because the failed attempt has changed the files.
-            let plan = if !is_retry {
-                &self.plan
-            } else if self.plan.has_corrupt_entry_files {
-                &plan_of_repair(&self.dir, &self.wal_dir)?
-            } else {
-                &plan_of(&self.dir, &self.wal_dir)?
-            };
-
-            let parts = recover_database(&self.dir, &self.wal_dir, plan, &options, conditions)
-                .and_then(|recovered| {
-                    recovered.assemble(&self.dir, &self.wal_dir, &options, conditions)
-                })
-                .map_err(|e| explain(&db_dir, &self.wal_dir, e))?;
-            Ok((parts, old_wals))
         };
-        let ((wal, records), old_wals) = open_releasing_reserve_files(&reserve_files, &attempt)?;
 
         let db = Db::new(wal, records, reserve_files, locks);
         *db.old_wals.lock() = old_wals;
         Ok(db)
+    }
+
+    /// Makes one attempt to change the files and to let RocksDB recover.
+    fn try_open(
+        &self,
+        options: &StoreOptions,
+        mode: OpenMode,
+        forecast: &SpaceForecast,
+        attempt: Attempt,
+    ) -> Result<(Wal, Records)> {
+        let dir = &self.dir;
+        let wal_dir = &self.wal_dir;
+
+        // Only a lack of space causes a retry. A retry therefore treats space as scarce even
+        // against the prediction, which cannot see a disk quota.
+        let is_retry = attempt == Attempt::Retry;
+        let mut options = options.clone();
+        if forecast.is_wal_space_scarce || is_retry {
+            // A WAL that waits to be recycled would keep its space.
+            options.recycle_wal = false;
+        }
+        let conditions = OpenConditions {
+            mode,
+            was_corrupt: dir.join(CORRUPTION_FILE).exists(),
+            is_scarce: forecast.is_sst_space_scarce || is_retry,
+        };
+
+        // A retry needs a new plan, because the failed attempt has changed the files.
+        let plan = match attempt {
+            Attempt::First => &self.plan,
+            Attempt::Retry if self.plan.has_corrupt_entry_files => &plan_of_repair(dir, wal_dir)?,
+            Attempt::Retry => &plan_of(dir, wal_dir)?,
+        };
+
+        recover_database(dir, wal_dir, plan, &options, conditions)
+            .and_then(|recovered| recovered.assemble(dir, wal_dir, &options, conditions))
+            .map_err(|error| explain(&dir.join(DATABASE_DIR), wal_dir, error))
     }
 
     /// Returns the reserve file next to the SST files, followed by that of a separate WAL
@@ -311,6 +323,13 @@ impl PlannedOpen {
         }
         Ok(reserve_files)
     }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Attempt {
+    First,
+    /// The last attempt has failed on a full disk, whose reserve file is now deleted.
+    Retry,
 }
 
 /// A prediction of the disks on which the store will be close to refusing writes after its open.

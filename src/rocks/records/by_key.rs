@@ -4,6 +4,8 @@
 //! These methods parse each key and route it to the right family.
 
 use std::collections::{BTreeMap, BTreeSet};
+#[cfg(feature = "tools")]
+use std::ops::ControlFlow;
 use std::ops::Range;
 
 use super::Records;
@@ -90,40 +92,48 @@ impl Records {
         &self,
         low: &[u8],
         high: &[u8],
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<std::ops::ControlFlow<()>>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        // Remember whether `visit` has ended the scan, because the inner scans do not report that.
-        let has_ended = std::cell::Cell::new(false);
-        let mut visit = |key: &[u8], value: &[u8]| {
-            visit(key, value).inspect(|flow| has_ended.set(flow.is_break()))
-        };
-
         // To keep the order of the keys, visit the raft family up to each part, and then the part.
         // A part is a state or a range of entries, which other families hold. `from` is the key at
         // which the raft family continues.
         let mut from = low.to_vec();
         for (key, part) in self.routed_parts(low, high, BTreeSet::new()) {
-            self.scan_records(&from, Some(&key), &mut visit)?;
-            from = match part {
-                _ if has_ended.get() => key,
-                RoutedRecords::State(group, meta) => {
-                    if let Some(record) = self.meta(group, meta)? {
-                        let _flow = visit(&key, &record)?;
-                    }
-                    key
-                }
-                RoutedRecords::Entries(group, indexes) => {
-                    let visit = |index, value: &[u8]| visit(&keys::entry_buf(group, index), value);
-                    self.scan_stored_entries(group, indexes, visit)?;
-                    keys::entries_end(group)
-                }
-            };
-            if has_ended.get() {
+            if self.scan_records(&from, Some(&key), &mut visit)?.is_break() {
                 return Ok(());
             }
+            if self.scan_part(&key, &part, &mut visit)?.is_break() {
+                return Ok(());
+            }
+
+            from = match part {
+                RoutedRecords::State(..) => key,
+                RoutedRecords::Entries(group, _) => keys::entries_end(group),
+            };
         }
 
-        self.scan_records(&from, Some(high), visit)
+        self.scan_records(&from, Some(high), visit).map(drop)
+    }
+
+    /// Visits the records of a part whose first key is `key`. Returns `Break` if `visit` has.
+    #[cfg(feature = "tools")]
+    fn scan_part(
+        &self,
+        key: &[u8],
+        part: &RoutedRecords,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        match *part {
+            RoutedRecords::State(group, meta) => match self.meta(group, meta)? {
+                Some(record) => visit(key, &record),
+                None => Ok(ControlFlow::Continue(())),
+            },
+            RoutedRecords::Entries(group, ref indexes) => {
+                self.scan_stored_entries(group, indexes.clone(), |index, value| {
+                    visit(&keys::entry_buf(group, index), value)
+                })
+            }
+        }
     }
 
     /// Returns the parts of the key range `[low, high)` that are stored outside the raft family:

@@ -185,17 +185,18 @@ impl Records {
         scanned.map(drop)
     }
 
-    /// Visits the stored entries within `indexes` until `visit` breaks. Unlike `scan_entries`, this
-    /// continues after a missing entry, and also finds entries beyond the group's last index.
+    /// Visits the stored entries within `indexes`, and returns `Break` once `visit` has. Unlike
+    /// `scan_entries`, this continues after a missing entry, and also finds entries beyond the
+    /// group's last index.
     pub(crate) fn scan_stored_entries(
         &self,
         group: u64,
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
+    ) -> Result<ControlFlow<()>> {
         let Some(segments) = &self.segments else {
             let entries = EntryIterator::new(self, group, NO_SEGMENT, indexes, CacheUse::Bypass)?;
-            return entries.visit(visit).map(drop);
+            return entries.visit(visit);
         };
 
         let cache_use_for = CacheUse::for_single_pass;
@@ -203,10 +204,10 @@ impl Records {
             self.scan_extents(segments, group, indexes.clone(), cache_use_for, &mut visit)?;
 
         let Some(last) = segments.map.lock().extents(group).last().copied() else {
-            return Ok(());
+            return Ok(flow);
         };
         if flow.is_break() || !last.is_open || !indexes.contains(&last.end) {
-            return Ok(());
+            return Ok(flow);
         }
 
         // Also visit the first key after the open extent. Such a key exists only if the last index
@@ -215,9 +216,9 @@ impl Records {
         let later_indexes = last.end..indexes.end;
         let later_entries =
             EntryIterator::new(self, group, last.segment, later_indexes, CacheUse::Fill)?;
-        let mut visit_result = Ok(());
+        let mut visit_result = Ok(flow);
         let scan_result = later_entries.visit(|index, value| {
-            visit_result = visit(index, value).map(drop);
+            visit_result = visit(index, value);
             Ok(ControlFlow::Break(()))
         });
 
@@ -457,7 +458,7 @@ fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
         Ok(ControlFlow::Continue(()))
     };
 
-    records.scan_in(
+    let _ = records.scan_in(
         STATE_COLUMN_FAMILY,
         scan_options(ScanLength::Long),
         keys::EXTENTS.start,

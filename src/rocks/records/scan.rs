@@ -34,15 +34,15 @@ impl Records {
         value.map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the raft family in `[low, high)`, or from `low` on, until `visit` breaks.
+    /// Visits the raft family in `[low, high)`, or from `low` on. Returns `Break` once `visit` has.
     pub(crate) fn scan_records(
         &self,
         low: &[u8],
         high: Option<&[u8]>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
+    ) -> Result<ControlFlow<()>> {
         if high.is_some_and(|high| high <= low) {
-            return Ok(());
+            return Ok(ControlFlow::Continue(()));
         }
         self.scan_in(
             &self.families.raft_family,
@@ -67,9 +67,10 @@ impl Records {
         options.set_prefix_same_as_start(has_filters);
 
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
+            .map(drop)
     }
 
-    /// Visits any family in `[low, high)`, or from `low` on, until `visit` breaks.
+    /// Visits any family in `[low, high)`, or from `low` on. Returns `Break` once `visit` has.
     pub(in crate::rocks) fn scan_in(
         &self,
         family: &str,
@@ -77,7 +78,7 @@ impl Records {
         low: &[u8],
         high: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
+    ) -> Result<ControlFlow<()>> {
         if let Some(high) = high {
             options.set_iterate_upper_bound(high);
         }
@@ -87,14 +88,14 @@ impl Records {
         iterator.seek(low);
         while let Some((key, value)) = iterator.item() {
             if visit(key, value)?.is_break() {
-                return Ok(());
+                return Ok(ControlFlow::Break(()));
             }
             iterator.next();
         }
 
-        iterator
-            .status()
-            .map_err(|e| self.health.read_failed(family, e))
+        let status = iterator.status();
+        status.map_err(|e| self.health.read_failed(family, e))?;
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Adds the groups that have entries, or keys in the raft family, to `groups`. After an error,

@@ -58,7 +58,7 @@ impl Records {
     pub(super) fn read_states(&self) -> Result<StateRecords> {
         let mut records = StateRecords::default();
         let options = scan_options(ScanLength::Long);
-        self.scan_in(
+        let _ = self.scan_in(
             STATE_COLUMN_FAMILY,
             options,
             keys::EXTENTS.end,

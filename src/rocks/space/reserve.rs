@@ -221,31 +221,22 @@ impl ReserveFile {
     }
 }
 
-/// Calls `open`. If that fails because a disk is full, deletes the reserve file on that disk and
-/// calls `open` again.
+/// Deletes the reserve file on the full disk that has caused `error`, so that the open can retry.
 ///
 /// # Errors
-/// [`Reason::NoSpace`]: there is too little space even without the reserve file. Otherwise as
-/// `open`.
-pub(crate) fn open_releasing_reserve_files<T>(
-    reserve_files: &[ReserveFile],
-    open: &dyn Fn() -> Result<T>,
-) -> Result<T> {
-    loop {
-        let error = match open() {
-            Err(error) => error,
-            opened => return opened,
+/// [`Reason::NoSpace`]: that disk has no reserve file left. `error` if it has another cause.
+pub(crate) fn free_space_after(error: Error, reserve_files: &[ReserveFile]) -> Result<()> {
+    for reserve_file in reserve_files {
+        let Some(no_space_error) = reserve_file.no_space_error(&error) else {
+            continue;
         };
-
-        let full_disk = reserve_files
-            .iter()
-            .find_map(|reserve_file| Some((reserve_file, reserve_file.no_space_error(&error)?)));
-        match full_disk {
-            Some((reserve_file, _)) if reserve_file.path().exists() => reserve_file.release()?,
-            Some((_, no_space_error)) => return Err(no_space_error),
-            None => return Err(classify_transient_full_disk(error, reserve_files)),
+        if !reserve_file.path().exists() {
+            return Err(no_space_error);
         }
+        return reserve_file.release();
     }
+
+    Err(classify_transient_full_disk(error, reserve_files))
 }
 
 /// Converts RocksDB's "no space" error of an open to the kind `StorageFull`, and returns other
@@ -284,8 +275,8 @@ mod tests {
         writer.put("key", "value").unwrap();
         let no_space = writer.finish().unwrap_err();
 
-        let open = || Err::<(), _>(Error::rocks(RocksOp::Open)(no_space.clone()));
-        let error = open_releasing_reserve_files(&reserve_files, &open).unwrap_err();
+        let failed_open = Error::rocks(RocksOp::Open)(no_space);
+        let error = free_space_after(failed_open, &reserve_files).unwrap_err();
 
         assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
     }
