@@ -34,6 +34,7 @@
 //! - **`MsgTimeoutNow` leaves**, because its receiver has acknowledged the whole log.
 
 pub(super) mod backlog;
+mod outgoing;
 pub(super) mod writes;
 
 use std::ops::ControlFlow;
@@ -42,11 +43,11 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Raft, Ready};
 
 use self::backlog::{Backlog, Pause};
+use self::outgoing::Outgoing;
 use self::writes::DeferredReady;
 use super::DurableNode;
 use super::calls::requests::Outcome;
-use super::diagnostics::events;
-use super::envelope::{Envelope, Report, SpaceFor, TransferHeader, largest_command};
+use super::envelope::{Envelope, Report, SpaceFor};
 use super::forwarding::messages::Tag;
 use super::guards;
 use super::machine::StateMachine;
@@ -70,61 +71,50 @@ impl<M: StateMachine> DurableNode<M> {
         self.space.measure(&self.raw.raft, &mut self.state)?;
         self.followers.notice_compaction(&mut self.raw.raft);
 
-        let group = self.storage().group_id();
-        let cluster = self.identity.cluster_id(group);
-        let sender = Report {
-            is_plain_raw_node: false,
-            is_overloaded: self.is_overloaded(),
-            space: self.space.free(),
-            applied_index: self.state.index(),
-        };
-        // The outbox has the requests and responses for the comparison of digests, which travel
-        // with heartbeats and their responses.
-        let mut outbox = std::mem::take(&mut self.comparison.outbox);
-        let mut wrap = |message, transfer: Option<TransferHeader>| {
-            let mut envelope = Envelope {
-                cluster,
-                sender,
-                transfer: transfer.map(Box::new),
-                checkpoints: Vec::new(),
-                message,
-            };
-            outbox.attach_to(&mut envelope);
-            envelope
-        };
-
-        // Phase 2: handle the Readies, but keep their snapshots back for phase 3.
-        let entry_bytes_max = self.command_bytes_max + Tag::LEN;
-        let mut snapshots = Vec::new();
-        self.drain_readies(pause, &mut |mut message| {
-            match message.get_msg_type() {
-                MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
-                // The message has only a reference to the data, which is useless to its receiver.
-                MessageType::MsgSnapshot => return snapshots.push(message),
-                MessageType::MsgAppend if largest_command(&message) > entry_bytes_max => {
-                    events::sent_oversized_entry(group, &message);
-                }
-                _ => {}
-            }
-            transport(wrap(message, None));
-        })?;
+        // Phase 2: handle the Readies.
+        let mut outgoing = self.outgoing(transport);
+        self.drain_readies(pause, &mut outgoing)?;
         self.is_paused = pause.has_begun() && !self.backlog.entries().is_empty();
 
         // These messages name a term, which is durable only after the Readies.
-        let forwards = self.proposer.take_forwards();
-        for message in forwards.into_iter().chain(self.decisions.take_refusals()) {
-            transport(wrap(message, None));
-        }
+        outgoing.send_all(self.proposer.take_forwards());
+        outgoing.send_all(self.decisions.take_refusals());
 
         // Phase 3: continue the transfers and handovers, and then compact the log.
+        self.continue_transfers(&mut outgoing);
+        handover::end_requests(&self.raw.raft, &mut self.requests);
+        self.snapshot_and_compact()
+    }
+
+    /// Prepares the sending of the messages of one call.
+    fn outgoing<'a>(&mut self, transport: &'a mut dyn FnMut(Envelope)) -> Outgoing<'a> {
+        let group = self.storage().group_id();
+        Outgoing {
+            transport,
+            group,
+            cluster: self.identity.cluster_id(group),
+            sender: Report {
+                is_plain_raw_node: false,
+                is_overloaded: self.is_overloaded(),
+                space: self.space.free(),
+                applied_index: self.state.index(),
+            },
+            digests: std::mem::take(&mut self.comparison.outbox),
+            entry_bytes_max: self.command_bytes_max + Tag::LEN,
+            snapshots: Vec::new(),
+        }
+    }
+
+    /// Begins the transfers of the snapshots that the Readies have asked for, and sends the next
+    /// messages of the running ones.
+    fn continue_transfers(&mut self, outgoing: &mut Outgoing) {
+        let snapshots = std::mem::take(&mut outgoing.snapshots);
         for _ in &snapshots {
             self.state.metrics.count_snapshot("sent");
         }
 
-        let mut send = |message, transfer| {
-            let mut envelope = wrap(message, transfer);
-            self.membership_data.attach_to(&mut envelope);
-            transport(envelope);
+        let mut send = |message, header| {
+            outgoing.send_transfer(message, header, &self.membership_data);
         };
         self.receiver.send(&self.raw.raft, &mut send);
         if let Err(error) = self
@@ -133,9 +123,10 @@ impl<M: StateMachine> DurableNode<M> {
         {
             self.state.replace_unreadable_snapshot(&error);
         }
+    }
 
-        handover::end_requests(&self.raw.raft, &mut self.requests);
-
+    /// Creates a snapshot and compacts the log, if they are due.
+    fn snapshot_and_compact(&mut self) -> Result<()> {
         // A snapshot that is being sent keeps its disk space, so a new snapshot may have to wait.
         self.state.has_open_snapshot = self.followers.has_open_snapshot();
         self.state
@@ -149,21 +140,27 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
+    /// Applies the entries that were committed before the node's start. The node has had no input
+    /// yet, so it has no messages to send.
+    pub(super) fn replay_committed(&mut self) -> Result<()> {
+        let mut no_transport = drop;
+        let mut never = || false;
+
+        let mut outgoing = self.outgoing(&mut no_transport);
+        self.drain_readies(&mut Pause::new(&mut never), &mut outgoing)
+    }
+
     /// Acknowledges the background writes that have become durable, and then handles Readies until
     /// raft-rs has no more.
-    pub(super) fn drain_readies(
-        &mut self,
-        pause: &mut Pause,
-        send: &mut impl FnMut(Message),
-    ) -> Result<()> {
-        self.writes.acknowledge_durable(&mut self.raw, send)?;
+    fn drain_readies(&mut self, pause: &mut Pause, outgoing: &mut Outgoing) -> Result<()> {
+        self.writes.acknowledge_durable(&mut self.raw, outgoing)?;
 
         // Try to apply entries even if there is no Ready, because a pause or a departing leader may
         // have left some.
         while self.prepare_ready() || self.apply_committed(pause)? {
             self.followers.review_messages(&mut self.raw.raft);
             let ready = self.raw.ready();
-            self.handle_ready(ready, pause, send)?;
+            self.handle_ready(ready, pause, outgoing)?;
         }
         Ok(())
     }
@@ -227,7 +224,7 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         mut ready: Ready,
         pause: &mut Pause,
-        send: &mut impl FnMut(Message),
+        outgoing: &mut Outgoing,
     ) -> Result<()> {
         // 1. A leader sends its entries before it writes them, so that all nodes sync at the same
         //    time. But a sole voter becomes the leader before its term is durable, and its messages
@@ -235,15 +232,11 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         let is_term_durable = raft.store().hard_state().term == raft.term;
         if is_term_durable {
-            ready.take_messages().into_iter().for_each(&mut *send);
+            outgoing.send_all(ready.take_messages());
         }
 
         // 2. One atomic write. Afterwards everything is durable, except perhaps for commands.
-        if self.may_write_in_background(&ready) {
-            self.writes.submit(&self.state.storage, &ready)?;
-        } else {
-            self.write_ready(&ready)?;
-        }
+        self.write_ready(&ready)?;
         let number = ready.number();
         log::trace!("node {} wrote Ready {number}", self.raw.raft.id);
 
@@ -266,15 +259,67 @@ impl<M: StateMachine> DurableNode<M> {
             Vec::from_iter(messages.extract_if(.., |message| !is_append_response(message)));
         let responses = messages;
         if let Some(durable) = self.writes.defer(DeferredReady { number, responses }) {
-            durable.acknowledge(&mut self.raw, send);
+            durable.acknowledge(&mut self.raw, outgoing);
         }
-        self.writes.acknowledge_durable(&mut self.raw, send)?;
-        others.into_iter().for_each(send);
+        self.writes.acknowledge_durable(&mut self.raw, outgoing)?;
+        outgoing.send_all(others);
 
         // 6. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
         //    raft-rs returns only committed entries that are durable on this node.
         self.apply_committed(pause)?;
         self.raw.advance_apply_to(self.state.index());
+        Ok(())
+    }
+
+    /// Writes a Ready, in the background if it may.
+    fn write_ready(&mut self, ready: &Ready) -> Result<()> {
+        if !self.may_write_in_background(ready) {
+            return self.write_and_wait(ready);
+        }
+
+        let batch = self.state.storage.batch();
+        if !ready.entries().is_empty() {
+            let on_durable = self.writes.completion();
+            batch.ready(ready).submit_pipelined(on_durable)?;
+            self.writes.add(ready);
+        } else if let Some(hard_state) = ready.hs() {
+            // Nothing depends on the durability of this commit index.
+            batch.set_commit(hard_state.commit).write_unsynced()?;
+        }
+        Ok(())
+    }
+
+    /// Writes a Ready, atomically with the records of the node that depend on it. Waits for this
+    /// write and all earlier ones.
+    fn write_and_wait(&mut self, ready: &Ready) -> Result<()> {
+        let mut batch = self.state.storage.batch().ready(ready);
+
+        // A snapshot that has arrived in chunks holds only a reference to its staged file.
+        if let Some(file) = self.receiver.take_staged(ready.snapshot()) {
+            batch = batch.referenced_snapshot(file);
+        }
+
+        let membership_data = self.membership_data.take_received_with(ready.snapshot());
+        if let Some(value) = &membership_data {
+            batch = value.add_to(batch);
+        }
+
+        // A new commit index normally needs no sync. But a removed leader leaves once its followers
+        // report the commit of its removal, so they must not forget that commit in a crash.
+        if commits_change(&self.raw.raft, ready) {
+            batch = batch.must_sync();
+        }
+
+        // A joined node may vote once it has caught up. Store that with the entries that prove it.
+        if self.election.first_catch_up == FirstCatchUp::Unwritten {
+            self.election.first_catch_up = FirstCatchUp::Complete;
+            self.identity.is_joining = false;
+            batch = self.identity.add_to(batch);
+        }
+
+        // The node has checked the disk space before raft-rs accepted the Ready's contents.
+        batch.write_unchecked()?;
+        self.membership_data.note_stored(membership_data);
         Ok(())
     }
 
@@ -294,36 +339,6 @@ impl<M: StateMachine> DurableNode<M> {
         // The Ready that ends the first catch-up of a joined node also stores its identity.
         let changes_identity = self.election.first_catch_up == FirstCatchUp::Unwritten;
         !changes_vote && !has_snapshot && !changes_members && !changes_identity
-    }
-
-    /// Writes a Ready, atomically with the records of the node that depend on it. Waits for this
-    /// write and all earlier ones.
-    fn write_ready(&mut self, ready: &Ready) -> Result<()> {
-        let raft = &self.raw.raft;
-
-        // A snapshot that has arrived in chunks holds only a reference to its staged file. The
-        // storage handle of raft-rs expects such a reference, while `state.storage` expects the
-        // data itself.
-        let mut batch = match self.receiver.take_staged(ready.snapshot()) {
-            Some(file) => raft.store().batch().staged_snapshot(file),
-            None => self.state.storage.batch(),
-        };
-        batch = batch.ready(ready);
-
-        // A new commit index normally needs no sync. But a removed leader leaves once its followers
-        // report the commit of its removal, so they must not forget that commit in a crash.
-        if commits_change(raft, ready) {
-            batch = batch.must_sync();
-        }
-
-        // A joined node may vote once it has caught up. Store that with the entries that prove it.
-        if self.election.first_catch_up == FirstCatchUp::Unwritten {
-            self.election.first_catch_up = FirstCatchUp::Complete;
-            self.identity.is_joining = false;
-            batch = self.identity.add_to(batch);
-        }
-
-        self.membership_data.write_ready(batch, ready)
     }
 
     /// Restores the snapshot that the last Ready has stored, and discards the work that it
@@ -418,9 +433,13 @@ impl<M: StateMachine> DurableNode<M> {
         // Sync the commit. Otherwise the node could restart with the former members, whose majority
         // may be gone.
         let raft = &mut self.raw.raft;
-        let commit = raft.store().batch().set_commit(entry.index).must_sync();
-        self.membership_data
-            .write_change(commit, entry.index, &change)?;
+        let mut batch = raft.store().batch().set_commit(entry.index).must_sync();
+        let membership_data = self.membership_data.newer_value_of(&change, entry.index);
+        if let Some(value) = &membership_data {
+            batch = value.add_to(batch);
+        }
+        batch.write()?;
+        self.membership_data.note_stored(membership_data);
         log::debug!("node {} has the members {members:?}", raft.id);
 
         // The request ends when the group is not, or no longer, in a joint configuration.

@@ -36,7 +36,7 @@ use super::membership::election::Election;
 use super::membership::handover::Departure;
 use super::membership::identity::Identity;
 use super::options::{NodeConfig, invalid_config};
-use super::ready::backlog::{Backlog, Pace, Pause};
+use super::ready::backlog::{Backlog, Pace};
 use super::ready::writes::PendingWrites;
 use super::replication::disputes::Disputes;
 use super::replication::followers::Followers;
@@ -232,9 +232,13 @@ impl<M: StateMachine> DurableNode<M> {
         let election = Election::new(&raft_config, &identity);
 
         let membership_data = MembershipRecord::load(&storage, config.membership_data_bytes_max())?;
+
+        // raft-rs must not load a whole snapshot to send it. The node sends its data in chunks.
+        let storage = storage.with_snapshot_references();
+        let raw = RawNode::new(&raft_config, storage, &logger).map_err(invalid_config)?;
+
         let mut node = DurableNode {
-            raw: RawNode::new(&raft_config, storage.with_snapshot_references(), &logger)
-                .map_err(invalid_config)?,
+            raw,
             identity,
             membership_data,
             election,
@@ -262,10 +266,7 @@ impl<M: StateMachine> DurableNode<M> {
         // Apply the entries that were committed before this start. Readies deliver them in batches
         // of limited size. A campaign must not come first: raft-rs would load all of them into
         // memory at once, to look for configuration changes.
-        //
-        // `drop` stands in for the transport. The node has had no input yet, so it has no messages
-        // to send.
-        node.drain_readies(&mut Pause::new(&mut || false), &mut drop)?;
+        node.replay_committed()?;
         Ok(node)
     }
 }

@@ -167,6 +167,13 @@ impl<'a> Batch<'a> {
         self
     }
 
+    /// Adds the file to which the received snapshot refers, whatever the store's payload is.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn referenced_snapshot(mut self, staged: StagedSnapshot) -> Self {
+        self.payload = SnapshotPayload::Reference;
+        self.staged_snapshot(staged)
+    }
+
     /// Removes the entries from `index` on; does nothing if the log ends before it. A `Ready` needs
     /// no truncation, because new entries replace the old ones. Raft never writes another entry
     /// with the index and term of a removed one; if you do, concurrent reads can return the old

@@ -12,8 +12,7 @@
 //! The index is big-endian. An *offer* begins the [transfer](crate::node::snapshot) of a snapshot
 //! in chunks. A leader sends its current value, which can be newer than the snapshot.
 
-use raft::Ready;
-use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+use raft::eraftpb::{ConfChangeV2, Message, MessageType, Snapshot};
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::node::envelope::{Envelope, TransferStep};
@@ -74,7 +73,7 @@ impl MembershipData {
         self.index != 0
     }
 
-    fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
+    pub(in crate::node) fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
         batch.put_metadata(RECORD, self.encode())
     }
 
@@ -125,19 +124,14 @@ impl MembershipRecord {
         Ok([MARKER, bytes].concat())
     }
 
-    /// Writes the batch that commits the change at `index`, with the change's value if it is newer.
-    pub(in crate::node) fn write_change(
-        &mut self,
-        batch: Batch<'_>,
-        index: u64,
+    /// Returns the value of the change at `index`, if it has one that is newer than the stored one.
+    pub(in crate::node) fn newer_value_of(
+        &self,
         change: &ConfChangeV2,
-    ) -> Result<()> {
-        let Some(bytes) = change.context.strip_prefix(MARKER) else {
-            return batch.write();
-        };
-
-        let bytes = bytes.to_vec();
-        self.write_with(MembershipData { index, bytes }, batch, Batch::write)
+        index: u64,
+    ) -> Option<MembershipData> {
+        let bytes = change.context.strip_prefix(MARKER)?.to_vec();
+        self.if_newer(MembershipData { index, bytes })
     }
 
     /// Adds the stored value to an envelope that holds a whole snapshot or an offer.
@@ -173,33 +167,32 @@ impl MembershipRecord {
         }
     }
 
-    /// Writes the batch of a Ready. If the Ready has a snapshot, the write includes the received
-    /// value, unless the stored value is as new. The node has checked the disk space before raft-rs
-    /// accepted the Ready's contents, so the write does not check it again.
-    pub(in crate::node) fn write_ready(&mut self, batch: Batch<'_>, ready: &Ready) -> Result<()> {
-        if ready.snapshot().is_empty() {
-            return batch.write_unchecked();
+    /// Takes the value that has arrived with the snapshot of a Ready, if there is a snapshot and the
+    /// value is newer than the stored one.
+    pub(in crate::node) fn take_received_with(
+        &mut self,
+        snapshot: &Snapshot,
+    ) -> Option<MembershipData> {
+        if snapshot.is_empty() {
+            return None;
         }
 
-        let value = std::mem::take(&mut self.received);
-        self.write_with(value, batch, Batch::write_unchecked)
+        let received = std::mem::take(&mut self.received);
+        self.if_newer(received)
     }
 
-    /// Writes `batch` with the function `write`. If `value` is newer than the stored value, it
-    /// becomes a part of that write, and then replaces `stored`.
-    fn write_with<'a>(
-        &mut self,
-        value: MembershipData,
-        batch: Batch<'a>,
-        write: fn(Batch<'a>) -> Result<()>,
-    ) -> Result<()> {
-        if value.index <= self.stored.index {
-            return write(batch);
+    /// Records that a write has stored `value`, if there is one.
+    pub(in crate::node) fn note_stored(&mut self, value: Option<MembershipData>) {
+        if let Some(value) = value {
+            self.stored = value;
         }
+    }
 
-        write(value.add_to(batch))?;
-        self.stored = value;
-        Ok(())
+    fn if_newer(&self, value: MembershipData) -> Option<MembershipData> {
+        if value.index <= self.stored.index {
+            return None;
+        }
+        Some(value)
     }
 }
 

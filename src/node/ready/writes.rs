@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, Ready, StateRole};
 
+use super::outgoing::Outgoing;
 use crate::error::Result;
 use crate::log::batch::entries_len;
 use crate::storage::RaftMachineStorage;
@@ -40,10 +41,10 @@ impl DeferredReady {
     pub(super) fn acknowledge(
         self,
         raw: &mut RawNode<RaftMachineStorage>,
-        send: &mut impl FnMut(Message),
+        outgoing: &mut Outgoing,
     ) {
         raw.on_persist_ready(self.number);
-        self.responses.into_iter().for_each(send);
+        outgoing.send_all(self.responses);
     }
 }
 
@@ -127,27 +128,19 @@ impl PendingWrites {
         self.bytes + entries_len(ready.entries()) <= bytes_max
     }
 
-    /// Begins the write of an [accepted](Self::accepts) Ready, which has at most commands and a
-    /// commit index.
-    pub(super) fn submit(&mut self, storage: &RaftMachineStorage, ready: &Ready) -> Result<()> {
-        let Some(last) = ready.entries().last() else {
-            // Nothing depends on the durability of this commit index.
-            return match ready.hs() {
-                Some(state) => storage.batch().set_commit(state.commit).write_unsynced(),
-                None => Ok(()),
-            };
-        };
-
+    /// Returns the callback for the write of an [accepted](Self::accepts) Ready.
+    pub(super) fn completion(&self) -> impl FnOnce(Result<()>) + Send + use<> {
         let completions = self.completions.clone();
-        storage
-            .batch()
-            .ready(ready)
-            .submit_pipelined(move |result| {
-                if let Some(completions) = completions {
-                    complete(&completions, &result);
-                }
-            })?;
+        move |result| {
+            if let Some(completions) = completions {
+                complete(&completions, &result);
+            }
+        }
+    }
 
+    /// Adds a Ready with entries, whose write has been submitted with a [`Self::completion`].
+    pub(super) fn add(&mut self, ready: &Ready) {
+        let last_index = ready.entries().last().map_or(0, |last| last.index);
         let bytes = entries_len(ready.entries());
         self.bytes += bytes;
         self.writes.push_back(PendingWrite {
@@ -155,12 +148,11 @@ impl PendingWrites {
                 number: ready.number(),
                 responses: Vec::new(),
             },
-            last_index: last.index,
+            last_index,
             bytes,
             ticks: 0,
             uncommitted_ticks: 0,
         });
-        Ok(())
     }
 
     /// Attaches the work of the newest Ready to the newest pending write, so that it waits for all
@@ -180,10 +172,10 @@ impl PendingWrites {
     pub(super) fn acknowledge_durable(
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
-        send: &mut impl FnMut(Message),
+        outgoing: &mut Outgoing,
     ) -> Result<()> {
         while let Some(durable) = self.take_durable(&raw.raft)? {
-            durable.acknowledge(raw, send);
+            durable.acknowledge(raw, outgoing);
         }
         Ok(())
     }
