@@ -137,8 +137,9 @@ impl View {
         self.database.refusal.as_ref()
     }
 
-    /// Returns whether the only cause of the [refusal](View::refusal) is a corrupt footer, index or
-    /// other meta block in SST files of entries. The view then reads all other records.
+    /// Returns whether the only cause of the [refusal](View::refusal) is that SST files of
+    /// entries are missing, or have a corrupt footer or meta block. The view then reads all other
+    /// records.
     pub fn is_refused_for_entry_files(&self) -> bool {
         self.database.is_refused_for_entry_files
     }

@@ -51,11 +51,11 @@ pub(super) struct DatabaseFiles {
 }
 
 impl Inspection {
-    /// Hides the corrupt footers and meta blocks of the SST files of entries from the plan. Returns
-    /// whether there were any.
+    /// Hides from the plan the SST files of entries that are missing, or have a corrupt footer or
+    /// meta block. Returns whether there were any. The groups then report their lost entries.
     ///
-    /// A missing or exchanged file stays visible, because it can be the only evidence that the
-    /// MANIFEST has lost edits.
+    /// An exchanged file stays visible, because RocksDB would read its entries. So does a missing
+    /// file if the MANIFEST has a hole: the lost edits may have replaced that file.
     pub(super) fn ignore_corrupt_entry_files(&mut self) -> bool {
         let InspectedDb::Present(files) = &mut self.database else {
             return false;
@@ -64,14 +64,22 @@ impl Inspection {
         let state = &files.manifest.state;
         let mut has_corrupt_file = false;
         for (number, listed) in &state.live_ssts {
-            if let Some(family) = state.families.get(&listed.family)
-                && has_segments(family)
-                && let Some(file) = files.ssts.get_mut(number)
-                && matches!(file.origin, Err(Fault::Footer | Fault::Block))
-            {
+            let family = state.families.get(&listed.family);
+            if !family.is_some_and(|family| has_segments(family)) {
+                continue;
+            }
+
+            let is_unreadable = match files.ssts.get(number) {
+                Some(file) => matches!(file.origin, Err(Fault::Footer | Fault::Block)),
+                None => files.manifest.hole.is_none(),
+            };
+            if is_unreadable {
                 // Describe the file as one that only RocksDB can verify, which the plan accepts.
-                file.len = listed.len;
-                file.origin = Ok(None);
+                let unverified = SstFile {
+                    len: listed.len,
+                    origin: Ok(None),
+                };
+                files.ssts.insert(*number, unverified);
                 has_corrupt_file = true;
             }
         }

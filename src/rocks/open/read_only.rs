@@ -35,7 +35,7 @@ pub(crate) fn plan_assuming(
 }
 
 /// Returns the plan for a repair that replaces the SST files of the entries. It makes all checks of
-/// [`plan_of`], except those of the footers and meta blocks of these files.
+/// [`plan_of`], but tolerates such files that are missing or unreadable.
 pub(crate) fn plan_of_repair(dir: &Path, wal_dir: &Path) -> Result<Plan> {
     let assumed_manifest = None;
     let mut inspection = inspect(dir, wal_dir, assumed_manifest)?;

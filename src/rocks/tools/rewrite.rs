@@ -13,7 +13,7 @@ use crate::rocks::open::apply::PlannedOpen;
 use crate::rocks::open::read_only::plan_of_repair;
 use crate::rocks::options::database_error;
 
-/// Opens a locked store even if SST files of its entries have a corrupt footer or meta block.
+/// Opens a locked store even if SST files of its entries are missing or unreadable.
 pub(crate) fn open_despite_entry_files(dir: &Path, lock: Lock) -> Result<Db> {
     let store = PlannedOpen::with_plan(dir, wal_dir::find(dir)?, lock, plan_of_repair)?;
     store.apply(&StoreOptions::default(), OpenMode::Tool)

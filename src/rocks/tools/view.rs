@@ -65,8 +65,7 @@ pub(crate) struct DatabaseView {
     /// Whether some families were flushed past the point at which the cut WALs end. These families
     /// then contain writes that the others have lost.
     pub is_inconsistent: bool,
-    /// Whether corrupt footers or meta blocks in SST files of entries are the only cause of the
-    /// refusal.
+    /// Whether missing or unreadable SST files of entries are the only cause of the refusal.
     pub is_refused_for_entry_files: bool,
 }
 
@@ -112,8 +111,7 @@ impl DatabaseView {
             // RocksDB can read nothing without knowing the MANIFEST.
             (Current::Unknown { .. }, _) => Ok(()),
             (_, Ok(plan)) => view.read_planned(plan, dir, &copy_dir),
-            // The plan of a repair tolerates corrupt footers and meta blocks in SST files of
-            // entries.
+            // The plan of a repair tolerates missing and unreadable SST files of entries.
             (_, Err(_)) => match plan_of_repair(dir, &wal_dir) {
                 Ok(plan) => view.read_planned(&plan, dir, &copy_dir),
                 Err(_) => view.read_refused(&copy_dir),

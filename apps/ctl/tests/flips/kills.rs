@@ -60,6 +60,11 @@ fn killed_repair_of_a_footer_can_be_repeated() {
     assert_repeatable(Part::Footer, 7);
 }
 
+#[test]
+fn killed_repair_of_a_missing_file_can_be_repeated() {
+    assert_repeatable(Part::Missing, 0);
+}
+
 /// Regression: a repetition within the same second failed, because its undo copy had the same name.
 #[test]
 fn repair_finds_an_unused_name_for_its_undo_copy() {

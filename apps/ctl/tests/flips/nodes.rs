@@ -3,7 +3,7 @@
 //! Regression: the tool gave up on a store with any unreadable entry, even one that was not needed.
 
 use crate::machines::{COMMANDS, List, Machine, Rows, assert_restart, make_members};
-use crate::store::Part::{self, Block, Footer, Format, Index, Properties};
+use crate::store::Part::{self, Block, Footer, Format, Index, Missing, Properties};
 
 const LAST: u64 = COMMANDS - 1;
 
@@ -38,6 +38,13 @@ fn files_that_the_rows_cover_are_dropped() {
     );
 }
 
+/// Regression: the tool had no repair for a missing file, although it had one for an empty file.
+#[test]
+fn missing_files_that_the_rows_or_the_snapshot_cover_are_dropped() {
+    assert_each_is_repaired(&Rows, &[(Missing, &[250]), (Missing, &[LAST])]);
+    assert_each_is_repaired(&List::IN_FILE, &[(Missing, &[250])]);
+}
+
 #[test]
 fn blocks_that_the_snapshot_covers_are_dropped() {
     assert_each_is_repaired(&List::INLINE, &[(Block, &[340]), (Block, &[205, 299])]);
@@ -53,7 +60,7 @@ fn file_that_the_snapshot_covers_is_dropped() {
 fn corruption_that_reaches_past_the_snapshot_has_no_repair() {
     let [sound] = make_members(0, &List::INLINE);
 
-    for (part, number) in [(Block, 399), (Footer, 340)] {
+    for (part, number) in [(Block, 399), (Footer, 340), (Missing, 340)] {
         let store = sound.copy();
         store.flip(Block, 0, 250);
         store.flip(part, 0, number);

@@ -32,6 +32,8 @@ pub enum Part {
     Footer,
     /// The number of the file's format, in the footer.
     Format,
+    /// The whole file, which is deleted instead.
+    Missing,
 }
 
 pub struct Store {
@@ -91,6 +93,10 @@ impl Store {
                 Part::Properties => properties,
                 Part::Footer => len - 1,
                 Part::Format => len - 12,
+                Part::Missing => {
+                    fs::remove_file(&file).unwrap();
+                    continue;
+                }
             };
             common::flip_bit(&file, offset);
         }
