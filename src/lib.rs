@@ -150,6 +150,14 @@
 //!    restored from a copy, votes are lost too, and the node needs a new id. Only the initial
 //!    members of a group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
 //!    [`open`](RaftMachineStorage::open), which does not take a lost directory for a new one.
+//! 8. **Threads.** Write Readies, entries and received snapshots, and
+//!    [`compact`](RaftMachineStorage::compact) the log, only between two calls of the `RawNode`:
+//!    on its thread, or under its lock. raft-rs 0.7 reads the entries of an append and the term
+//!    before them separately (`maybe_send_append`), and sends the term 0 if a compaction comes in
+//!    between. `MemStorage` has the same race. Other threads may read, create snapshots, and write
+//!    the applied index, metadata and the application's keys.
+//! 9. **Batching.** Leave `Config::batch_append` off. With it, raft-rs 0.7 adds entries to a queued
+//!    empty append even if they do not follow its index (`try_batching`).
 //!
 //! # Asynchronous writes and reads
 //!

@@ -356,6 +356,8 @@ impl RaftMachineStorage {
     /// The call does nothing if they are already removed. The term at `to - 1` stays readable. The
     /// store frees the disk space in the background, even if no further write follows.
     ///
+    /// Call it [on the thread of the `RawNode`](crate#obligations-of-the-caller).
+    ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
     /// snapshot and no producer is registered. Nothing was written.

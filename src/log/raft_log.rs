@@ -17,8 +17,9 @@
 //!
 //! # Failures
 //! A write that is refused before it enters the queue changes nothing. A write or sync that fails
-//! later poisons the store, which then refuses all writes. A read that finds corruption returns an
-//! error and marks the group; see [`corruption`].
+//! later poisons the store, which then refuses all writes. A submitted write stays readable after
+//! its failure. A read that finds corruption returns an error and marks the group; see
+//! [`corruption`].
 //!
 //! # Invariants
 //! 1. Writes are serialized: `writer` is locked from the validation of a write until its new state
