@@ -1,11 +1,11 @@
 //! The atomic writes of a group: snapshots, entries, states and compaction.
 //!
-//! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing.
-//! It returns the changes to commit and the state after them, or refuses the whole write.
+//! [`encode`] validates and encodes a write against a copy of the group's state, and writes
+//! nothing. It returns the changes to commit and the state after them, or refuses the whole write.
 //!
 //! A write has three forms. The caller collects it in a [`Write`]. A [`Draft`] applies its parts
-//! one by one, so each part is validated against the result of the earlier ones. The outcome is a
-//! [`Staged`] write: the *changes*, which are the bytes for RocksDB, and the [`Effect`] on the
+//! one by one, so each part is validated against the result of the earlier ones. The outcome is an
+//! [`EncodedWrite`]: the *changes*, which are the bytes for RocksDB, and the [`Effect`] on the
 //! state in memory. Plain appends skip the draft; see [`extension`].
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
@@ -170,7 +170,7 @@ pub(crate) struct RareParts<'a> {
     /// The group whose state machine makes the `application` changes, or `None` for any other
     /// caller. A column family that a group owns accepts changes only from that group.
     pub family_owner: Option<u64>,
-    /// For a `Ready` without entries, the data with which staging detects that the caller has
+    /// For a `Ready` without entries, the data with which encoding detects that the caller has
     /// removed them with `Ready::take_entries`.
     taken_entries_check: Option<Expectations>,
 }
@@ -262,7 +262,7 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Makes [`stage`] refuse the write if the caller has taken the entries out of `ready`. Call
+    /// Makes [`encode`] refuse the write if the caller has taken the entries out of `ready`. Call
     /// this only for a write without entries.
     pub(crate) fn refuse_if_entries_were_taken(&mut self, ready: &raft::Ready) {
         if let Some(expectations) = Expectations::of(ready) {
@@ -366,7 +366,7 @@ pub(crate) struct AppendedRun {
 type AppendedRuns = SmallVec<[AppendedRun; 1]>;
 
 /// A validated and encoded write.
-pub(crate) struct Staged {
+pub(crate) struct EncodedWrite {
     pub changes: Arc<EncodedBatch>,
     pub sync: Sync,
     /// Whether there is nothing to commit.
@@ -398,7 +398,7 @@ pub(crate) struct Replacement {
     pub installs_snapshot: bool,
 }
 
-impl Staged {
+impl EncodedWrite {
     /// Returns the changes, unless there is nothing to commit.
     #[inline]
     pub(crate) fn to_commit(&self) -> Option<Arc<EncodedBatch>> {
@@ -437,7 +437,12 @@ impl Staged {
 /// # Errors
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
 /// Nothing was written.
-pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) -> Result<Staged> {
+pub(crate) fn encode(
+    db: &Db,
+    group: u64,
+    state: &GroupState,
+    write: &Write<'_>,
+) -> Result<EncodedWrite> {
     let no_rare_parts = RareParts::default();
     let rare_parts = write.rare_parts.as_deref().unwrap_or(&no_rare_parts);
     let estimated_len = write.estimated_len();
@@ -482,7 +487,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
         appended: draft.appended,
         installs_snapshot: draft.installs_snapshot,
     };
-    Ok(Staged {
+    Ok(EncodedWrite {
         changes: Arc::new(draft.changes.finish()),
         sync,
         is_empty: !changes_group && !changes_other_keys,
@@ -616,7 +621,7 @@ fn is_conf_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
-/// A write that is being staged. Each of its parts updates `next` and adds to `changes`. After an
+/// A write that is being encoded. Each of its parts updates `next` and adds to `changes`. After an
 /// error the draft is dropped, so a method may leave it half updated.
 struct Draft<'a> {
     db: &'a Db,
@@ -686,7 +691,7 @@ impl<'a> Draft<'a> {
 
         for (name, value) in &rare_parts.metadata {
             let value = value.as_deref();
-            metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
+            metadata::encode(self.db, &mut self.changes, self.group, name, value)?;
         }
 
         // Only a group's state machine may change the column families that the group owns.
@@ -1209,7 +1214,7 @@ impl StateRecordEncoder<'_> {
 }
 
 /// Returns the changes that delete all records of a group.
-pub(crate) fn stage_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
+pub(crate) fn encode_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
     db.records.delete_group(&mut changes, group)?;
     Ok(Arc::new(changes.finish()))

@@ -12,7 +12,7 @@ use crate::rocks::db::Db;
 use crate::rocks::records::check_len;
 
 /// Adds a put of the record `name` to `changes`, or its deletion if `value` is `None`.
-pub(crate) fn stage(
+pub(crate) fn encode(
     db: &Db,
     changes: &mut BatchEncoder,
     group: u64,

@@ -1,10 +1,9 @@
 //! The log of one group: writes, compactions and reads.
 //!
 //! # Writes
-//! A write is *staged* when it has been validated and encoded, *published* when readers see it in
-//! memory, and *acknowledged* when the group commit has reported its success. Its *ticket* is its
-//! number in the order of all writes of the store. A snapshot file is called staged when it has
-//! been written, but no stored record names it yet.
+//! A write is *encoded* when it has been validated and has its bytes, *published* when readers see
+//! it in memory, and *acknowledged* when the group commit has reported its success. Its *ticket* is
+//! its number in the order of all writes of the store.
 //!
 //! | method | publishes the write | returns when the write is |
 //! |---|---|---|
@@ -32,7 +31,7 @@
 //!    reaches the disk before it reaches `memory`.
 //! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock
 //!    `writer`.
-//! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is staged,
+//! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is encoded,
 //!    enters the queue and is published. No write waits for capacity with a locked group, so a full
 //!    queue delays no unbounded submission.
 
@@ -58,7 +57,7 @@ use crate::files::snapshot::{SnapshotDir, SnapshotId};
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::extension::{self, ExtensionKeys};
-use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
+use crate::log::batch::{self, Effect, EncodedWrite, IncomingSnapshot, Replacement, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{ByteRanges, Chunk, EntryCache};
 use crate::log::group_commit::{Committed, GroupCommit, Reserved, Submission};
@@ -431,7 +430,7 @@ impl RaftLog {
         self.check_writable()
     }
 
-    /// Waits until a write that another thread has begun to stage is published or has failed.
+    /// Waits until a write that another thread has begun to encode is published or has failed.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn wait_for_writer(&self) {
         drop(self.writer.lock());
@@ -456,25 +455,25 @@ impl RaftLog {
     /// A refused write changes nothing. For [`Reason::Rocks`] and [`Reason::Poisoned`], see
     /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>, submission: Submission) -> Result<()> {
-        let (reserved, _writer, staged) = match self.begin(write, submission) {
+        let (reserved, _writer, encoded) = match self.begin(write, submission) {
             Ok(prepared_write) => prepared_write,
             Err(error) => return Err(events::write_refused(self.group, error)),
         };
 
         // Even a write that changes nothing goes through the queue. The state that it repeats may
         // stem from a submitted write that is not durable yet, so it has to wait for that write.
-        let committed = reserved.commit(staged.to_commit(), staged.sync)?;
-        if !staged.is_empty {
-            self.publish_committed(staged, committed);
+        let committed = reserved.commit(encoded.to_commit(), encoded.sync)?;
+        if !encoded.is_empty {
+            self.publish_committed(encoded, committed);
         }
         Ok(())
     }
 
     /// Publishes a write that the group commit has already acknowledged. Then trims the entry
     /// caches to their budget, and deletes the snapshot file that the write has replaced.
-    fn publish_committed(&self, staged: Staged, committed: Committed) {
+    fn publish_committed(&self, encoded: EncodedWrite, committed: Committed) {
         let mut memory = self.shared.memory.write();
-        let replaced_file = self.publish(&mut memory, staged, committed);
+        let replaced_file = self.publish(&mut memory, encoded, committed);
         drop(memory);
         self.cache_budget.trim();
 
@@ -554,17 +553,17 @@ impl RaftLog {
         Ok((ticket, wait_for_result))
     }
 
-    /// Reserves disk space and queue capacity, locks the group and stages a write. The snapshot
+    /// Reserves disk space and queue capacity, locks the group and encodes a write. The snapshot
     /// files of a valid write are kept from here on, while a refused write deletes its files.
     ///
-    /// Returns the reservation, the lock and the staged write. The caller must keep the lock until
+    /// Returns the reservation, the lock and the encoded write. The caller must keep the lock until
     /// it has published the write.
     #[inline(always)]
     fn begin(
         &self,
         write: Write<'_>,
         submission: Submission,
-    ) -> Result<(Reserved<'_>, MutexGuard<'_, ExtensionKeys>, Staged)> {
+    ) -> Result<(Reserved<'_>, MutexGuard<'_, ExtensionKeys>, EncodedWrite)> {
         let reserved =
             self.commits
                 .reserve(&self.db, write.estimated_len(), write.bulk(), submission)?;
@@ -572,9 +571,9 @@ impl RaftLog {
         let mut writer = self.writer.lock();
         self.check_writable()?;
 
-        let staged = self.stage(&mut writer, &write)?;
+        let encoded = self.encode(&mut writer, &write)?;
         write.keep_files();
-        Ok((reserved, writer, staged))
+        Ok((reserved, writer, encoded))
     }
 
     /// Queues one write, publishes it in memory and returns its ticket. `on_durable` later gets the
@@ -585,17 +584,17 @@ impl RaftLog {
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
-        let (reserved, writer, staged) = match self.begin(write, submission) {
+        let (reserved, writer, encoded) = match self.begin(write, submission) {
             Ok(prepared_write) => prepared_write,
             Err(error) => return Err(events::write_refused(self.group, error)),
         };
-        let changes = staged.to_commit();
+        let changes = encoded.to_commit();
 
         // Keep `memory` locked until the write is published. The callback may run at any time after
         // `submit`, and must find the write among the pending ones.
         let mut memory = self.shared.memory.write();
         let shared = Arc::clone(&self.shared);
-        let submitted = reserved.submit(changes, staged.sync, move |result: Result<()>| {
+        let submitted = reserved.submit(changes, encoded.sync, move |result: Result<()>| {
             if result.is_ok() {
                 acknowledge(&shared);
             }
@@ -611,13 +610,13 @@ impl RaftLog {
             }
         };
 
-        if staged.is_empty {
+        if encoded.is_empty {
             // The callback acknowledges one pending write, so an empty write has to be counted too.
             memory.pending.push(NO_CHANGED_INDEX);
             return Ok(ticket);
         }
 
-        self.publish_submitted(&mut memory, staged, ticket);
+        self.publish_submitted(&mut memory, encoded, ticket);
         drop(memory);
         self.cache_budget.trim();
         Ok(ticket)
@@ -627,9 +626,9 @@ impl RaftLog {
     /// [`acknowledge`]. Until then, its entries stay in the cache, and a snapshot file that it
     /// replaces stays on the disk.
     #[inline]
-    fn publish_submitted(&self, memory: &mut LogMemory, staged: Staged, ticket: u64) {
+    fn publish_submitted(&self, memory: &mut LogMemory, encoded: EncodedWrite, ticket: u64) {
         // Pin the new entries before they enter the cache: RocksDB may not have them yet.
-        let changed_from = staged.unchanged_up_to.saturating_add(1);
+        let changed_from = encoded.unchanged_up_to.saturating_add(1);
         let write_number = memory.pending.push(changed_from);
         let pinned_from = memory.pending.pinned_from();
         memory.cache.pin(pinned_from);
@@ -638,7 +637,7 @@ impl RaftLog {
             ticket,
             durable: false,
         };
-        if let Some(file) = self.publish(memory, staged, not_yet_durable) {
+        if let Some(file) = self.publish(memory, encoded, not_yet_durable) {
             let replaced_file = ReplacedFile { write_number, file };
             memory.pending.replaced_files.push_back(replaced_file);
         }
@@ -647,24 +646,24 @@ impl RaftLog {
     /// Validates a write against the published state and encodes it. A plain append takes the fast
     /// path of [`extension`].
     #[inline]
-    fn stage(&self, keys: &mut ExtensionKeys, write: &Write<'_>) -> Result<Staged> {
+    fn encode(&self, keys: &mut ExtensionKeys, write: &Write<'_>) -> Result<EncodedWrite> {
         let db = &*self.db;
         let copy_state = || self.state(GroupState::clone);
 
         if let Some(end) = self.state(|state| extension::end_after(state, write))
-            && let Some(staged) = extension::stage(db, keys, write, &end)
+            && let Some(encoded) = extension::encode(db, keys, write, &end)
         {
             debug_assert!(extension::equals_general(
                 db,
                 keys,
                 &copy_state(),
                 write,
-                &staged
+                &encoded
             ));
-            return Ok(staged);
+            return Ok(encoded);
         }
 
-        batch::stage(db, self.group, &copy_state(), write)
+        batch::encode(db, self.group, &copy_state(), write)
     }
 
     /// Publishes the state after a write in memory, and returns the snapshot file that it replaces.
@@ -672,11 +671,11 @@ impl RaftLog {
     fn publish(
         &self,
         memory: &mut LogMemory,
-        staged: Staged,
+        encoded: EncodedWrite,
         committed: Committed,
     ) -> Option<SnapshotFile> {
-        let unchanged_up_to = staged.unchanged_up_to;
-        let last = staged.last_index();
+        let unchanged_up_to = encoded.unchanged_up_to;
+        let last = encoded.last_index();
 
         // A durable write makes all earlier ones durable too, so nothing is left to track.
         memory.persisted = if committed.durable {
@@ -693,23 +692,23 @@ impl RaftLog {
                 .after_write(old_last, unchanged_up_to, write, durable_ticket)
         };
 
-        let replaced_file = match staged.effect {
+        let replaced_file = match encoded.effect {
             Effect::Extend {
                 byte_ranges,
                 commit,
             } => {
                 memory.state.extend(last, commit);
-                memory.cache_entries(unchanged_up_to + 1, byte_ranges, staged.changes);
+                memory.cache_entries(unchanged_up_to + 1, byte_ranges, encoded.changes);
                 None
             }
             Effect::Replace(effect) => {
                 events::state_replaced(self.group, &memory.state, &effect, committed);
-                memory.replace(*effect, unchanged_up_to, &staged.changes)
+                memory.replace(*effect, unchanged_up_to, &encoded.changes)
             }
         };
 
         debug_assert!(
-            replaced_file.is_none() || staged.sync == Sync::Force,
+            replaced_file.is_none() || encoded.sync == Sync::Force,
             "a snapshot file is replaced by a synced write only"
         );
         replaced_file

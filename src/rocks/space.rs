@@ -8,7 +8,7 @@
 //! - A *reservation* sets free space aside for bytes that are accepted, but not on the disk yet. It
 //!   is only a number in memory ([`disk`]).
 //! - The *admission rule* accepts a write if the free space covers all reservations, the write, and
-//!   a *margin* for the work that frees space on a full disk ([`rule`]). [`budget`] supplies its
+//!   a *margin* for the work that frees space on a full disk ([`rule`]). [`gate`] supplies its
 //!   inputs.
 //! - The *window* is a number of bytes that are reserved in advance. Writes use it up without
 //!   measuring the disk.
@@ -32,11 +32,11 @@
 //! reserve file exists for that case.
 
 mod application;
-mod budget;
 pub(crate) mod compactions;
 mod copy;
 pub(crate) mod deleter;
 pub(crate) mod disk;
+mod gate;
 mod plan;
 pub(crate) mod reclaimer;
 pub(crate) mod reserve;
@@ -52,10 +52,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 
-use self::budget::Budget;
 use self::compactions::Compactions;
 use self::copy::ApplicationCopy;
 use self::disk::{Disk, Probe, Reservation};
+use self::gate::Gate;
 use self::reserve::ReserveFile;
 pub(crate) use self::rule::COMPACTION_BYTES_MAX;
 use self::rule::{BulkWrite, Purpose};
@@ -85,7 +85,7 @@ pub(crate) struct Space {
     families: Arc<Families>,
     pub compactions: Arc<Compactions>,
     pub tombstone_costs: TombstoneCosts,
-    budget: Arc<Budget>,
+    gate: Arc<Gate>,
     /// The reserve file next to the SST files, and then that of a separate WAL directory. A
     /// borrowed database has no reserve files.
     reserve_files: Vec<ReserveFile>,
@@ -155,7 +155,7 @@ impl Space {
         reserve_files: Vec<ReserveFile>,
     ) -> Self {
         let segment_bytes_min = rule::segment_bytes_min(families.memtable_bytes_max());
-        let budget = Budget {
+        let gate = Gate {
             sst_disk: Disk::of(families.path()),
             wal_disk: Disk::of(wal.wals_dir().unwrap_or(families.path())),
             snapshots: Default::default(),
@@ -167,8 +167,8 @@ impl Space {
         };
 
         let permanent = PermanentReservations {
-            for_wal: budget.wal_disk.empty_reservation(),
-            for_sst_files: budget.sst_disk.empty_reservation(),
+            for_wal: gate.wal_disk.empty_reservation(),
+            for_sst_files: gate.sst_disk.empty_reservation(),
             background_bytes: 0,
             unflushed_bytes: 0,
             largest_sst_file: 0,
@@ -179,8 +179,8 @@ impl Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
             decision_lock: Mutex::default(),
-            for_application: ApplicationCopy::new(budget.sst_disk.empty_reservation()).into(),
-            budget: Arc::new(budget),
+            for_application: ApplicationCopy::new(gate.sst_disk.empty_reservation()).into(),
+            gate: Arc::new(gate),
             reserve_files,
             tombstone_costs: TombstoneCosts::default(),
             queued: AtomicU64::new(0),
@@ -193,8 +193,8 @@ impl Space {
     /// creates the reserve files. A reserve file that does not fit only causes a warning. This is
     /// not called if a tool has opened the database.
     pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
-        let files = snapshots.use_space(self.budget.clone());
-        self.budget
+        let files = snapshots.use_space(self.gate.clone());
+        self.gate
             .snapshots
             .get_or_init(|| (Disk::of(snapshots.path()), files));
 
@@ -223,7 +223,7 @@ impl Space {
             return Ok(());
         }
 
-        self.budget.retry(Purpose::Write(write), || {
+        self.gate.retry(Purpose::Write(write), || {
             wal.check_poison()?;
             self.decide(write, bytes, Request::Admit)
         })
@@ -255,12 +255,12 @@ impl Space {
 
         // The reservations now include `bytes`. Test that they all fit, with the purpose that needs
         // no margin.
-        let budget = &self.budget;
+        let gate = &self.gate;
         let further_bytes = 0;
-        let result = budget.retry(Purpose::Reclaim, || {
+        let result = gate.retry(Purpose::Reclaim, || {
             self.refresh();
-            budget.check(&budget.wal_disk, Purpose::Reclaim, further_bytes)?;
-            budget.check(&budget.sst_disk, Purpose::Reclaim, further_bytes)
+            gate.check(&gate.wal_disk, Purpose::Reclaim, further_bytes)?;
+            gate.check(&gate.sst_disk, Purpose::Reclaim, further_bytes)
         });
 
         if result.is_err() {
@@ -296,7 +296,7 @@ impl Space {
     /// Waits until a write would be accepted, without admitting it. Fails if the reclaimer cannot
     /// free enough space within a few seconds.
     pub(crate) fn wait_until_fits(&self, write: BulkWrite, bytes: u64) -> Result<()> {
-        self.budget
+        self.gate
             .retry(Purpose::Write(write), || self.check_once(write, bytes))
     }
 
@@ -304,11 +304,9 @@ impl Space {
     /// snapshot files, and entries against the disks of the database.
     fn check_once(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         if write == BulkWrite::Snapshot
-            && let Some((snapshot_disk, _)) = self.budget.snapshots.get()
+            && let Some((snapshot_disk, _)) = self.gate.snapshots.get()
         {
-            return self
-                .budget
-                .check(snapshot_disk, Purpose::Write(write), bytes);
+            return self.gate.check(snapshot_disk, Purpose::Write(write), bytes);
         }
 
         if bytes < self.window.load(Ordering::SeqCst) {
@@ -331,7 +329,7 @@ impl Space {
     /// The admission rule does not prevent such growth, because its margin covers only the present
     /// size of the largest snapshot or of the application's families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
-        let snapshot_bytes = match self.budget.snapshots.get() {
+        let snapshot_bytes = match self.gate.snapshots.get() {
             Some((_, files)) => files.usage().largest_current_bytes,
             None => 0,
         };
@@ -415,20 +413,20 @@ impl Space {
         write: BulkWrite,
         bytes: u64,
     ) -> Result<Vec<Reservation>> {
-        let budget = &self.budget;
+        let gate = &self.gate;
         let purpose = Purpose::Write(write);
         let segment = self.segment_bytes_after(permanent, bytes);
 
         let bytes_by_disk = if self.families.is_borrowed() {
             vec![]
-        } else if budget.wal_disk.is_same(&budget.sst_disk) {
-            vec![(&budget.sst_disk, bytes.saturating_mul(2))]
+        } else if gate.wal_disk.is_same(&gate.sst_disk) {
+            vec![(&gate.sst_disk, bytes.saturating_mul(2))]
         } else {
-            vec![(&budget.wal_disk, bytes), (&budget.sst_disk, bytes)]
+            vec![(&gate.wal_disk, bytes), (&gate.sst_disk, bytes)]
         };
         bytes_by_disk
             .into_iter()
-            .map(|(disk, bytes)| disk.reserve(purpose, bytes, bytes, budget.sizes(disk, segment)))
+            .map(|(disk, bytes)| disk.reserve(purpose, bytes, bytes, gate.sizes(disk, segment)))
             .collect()
     }
 
@@ -458,7 +456,7 @@ impl Space {
         permanent.unflushed_bytes = memtable_bytes + queued_bytes;
         let further_bytes = 0;
         permanent.largest_sst_file = self.segment_bytes_after(&permanent, further_bytes);
-        self.budget
+        self.gate
             .segment_bytes
             .store(permanent.largest_sst_file, Ordering::Relaxed);
         permanent
@@ -516,20 +514,20 @@ impl Space {
     /// proposals of the size of one more segment.
     pub(crate) fn is_scarce(&self) -> bool {
         let _permanent = self.measure();
-        let budget = &self.budget;
+        let gate = &self.gate;
 
         // Entries take their size twice: in the WAL and in an SST file. `Purpose::Optional` has the
         // same margin as a proposal.
-        let bytes = 2 * budget.segment_bytes.load(Ordering::Relaxed);
+        let bytes = 2 * gate.segment_bytes.load(Ordering::Relaxed);
         self.lacks_reserve_file()
-            || budget
-                .check(&budget.sst_disk, Purpose::Optional, bytes)
+            || gate
+                .check(&gate.sst_disk, Purpose::Optional, bytes)
                 .is_err()
     }
 
     /// Frees the space of deleted files at once, or as soon as their last reader closes them.
     pub(crate) fn release_deleted_files(&self) {
-        self.budget.deleter.release();
+        self.gate.deleter.release();
     }
 
     /// Stops accounting for the rewrite of an application's family, which has ended.
@@ -548,8 +546,8 @@ impl Space {
     pub(crate) fn reserve_for_backup(&self, dir: &Path, bytes: u64) -> Result<Reservation> {
         let disk = Disk::of(dir);
         let purpose = Purpose::Optional;
-        self.budget
-            .retry(purpose, || self.budget.reserve(&disk, purpose, bytes))
+        self.gate
+            .retry(purpose, || self.gate.reserve(&disk, purpose, bytes))
     }
 
     /// Reserves the space for a compaction, which writes `bytes` to SST files and nothing to the
@@ -585,11 +583,11 @@ impl Space {
         bytes: u64,
         wal_bytes: u64,
     ) -> Result<CopyReservations> {
-        let budget = &self.budget;
+        let gate = &self.gate;
         self.refresh();
         let reservations = CopyReservations {
-            for_wal: budget.reserve(&budget.wal_disk, purpose, wal_bytes)?,
-            for_sst_files: budget.reserve(&budget.sst_disk, purpose, bytes)?,
+            for_wal: gate.reserve(&gate.wal_disk, purpose, wal_bytes)?,
+            for_sst_files: gate.reserve(&gate.sst_disk, purpose, bytes)?,
         };
 
         // The free space that the file system reports ignores quotas, so try to allocate the bytes.
@@ -618,9 +616,9 @@ impl Space {
     /// Returns whether the reserve file next to the SST files does not have its configured size,
     /// usually for lack of space.
     fn lacks_reserve_file(&self) -> bool {
-        // Only `start` sets `budget.snapshots`, and a tool does not call it. Ignore the reserve
+        // Only `start` sets `gate.snapshots`, and a tool does not call it. Ignore the reserve
         // file in that case, because a tool does not know the configured size.
-        let is_started = self.budget.snapshots.get().is_some();
+        let is_started = self.gate.snapshots.get().is_some();
         is_started
             && self
                 .reserve_files
@@ -636,9 +634,9 @@ impl Space {
 
         let mut has_succeeded = true;
         for reserve_file in &self.reserve_files {
-            if reserve_file.should_restore(&self.budget) {
+            if reserve_file.should_restore(&self.gate) {
                 let _no_writes = wal.lock_after_flush();
-                has_succeeded &= reserve_file.restore(&self.budget);
+                has_succeeded &= reserve_file.restore(&self.gate);
             }
         }
         has_succeeded

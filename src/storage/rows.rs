@@ -12,7 +12,7 @@ use crate::log::metadata;
 /// Invariants:
 /// 1. No family of a store has two owners, because a restore deletes all its rows.
 /// 2. While this value exists, only writes through [`storage`](Self::storage) change the rows. Any
-///    other write was in RocksDB before `claim` returned, or is refused when it is staged.
+///    other write was in RocksDB before `claim` returned, or is refused when it is encoded.
 pub(crate) struct OwnedFamilies {
     storage: RaftMachineStorage,
     names: Vec<String>,
@@ -54,7 +54,7 @@ impl OwnedFamilies {
 
         // Let the writes finish that were accepted before the claim (invariant 2). After an error,
         // the drop of `families` releases the claim.
-        storage.store.inner.wait_for_staged_writes()?;
+        storage.store.inner.wait_for_encoded_writes()?;
         Ok(families)
     }
 
@@ -133,7 +133,7 @@ impl RaftStore {
 
 impl StoreInner {
     /// Waits until RocksDB has each write that has passed its checks before this call.
-    fn wait_for_staged_writes(&self) -> Result<()> {
+    fn wait_for_encoded_writes(&self) -> Result<()> {
         // A write keeps its group locked from its checks until it is in the queue.
         for log in self.groups.logs() {
             log.wait_for_writer();

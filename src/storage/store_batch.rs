@@ -207,7 +207,7 @@ impl StoreBatch {
             }
         });
         let write =
-            MultiGroupWrite::stage(&inner.db, &inner.commits, &inner.snapshots, parts.collect())?;
+            MultiGroupWrite::encode(&inner.db, &inner.commits, &inner.snapshots, parts.collect())?;
         write_or_submit(write, Arc::clone(&claim))?;
 
         inner.groups.remove(&claim);

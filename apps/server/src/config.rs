@@ -29,7 +29,7 @@ const OFF: &str = "off";
 pub struct Config {
     /// Number of the node in its cluster [default: from the certificate, or an unused one]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
-    pub id: Option<u64>,
+    pub number: Option<u64>,
 
     /// Data directory
     #[arg(long, default_value = "data")]
@@ -257,8 +257,8 @@ impl Config {
                 node.kept_bytes = u64::from(self.keep_mib) << 20;
             });
 
-        if let Some(id) = self.id {
-            options = options.number(id);
+        if let Some(number) = self.number {
+            options = options.number(number);
         }
         if let Some(tls) = tls {
             options = options.tls(tls);
@@ -316,8 +316,8 @@ fn seed(text: &str) -> Result<String, String> {
 
 fn survivor(text: &str) -> Result<String, &'static str> {
     match text.split_once('/') {
-        Some((_, id)) if id.parse::<u64>().is_ok() => Ok(text.to_owned()),
-        _ => Err("give the id of the lost cluster, a slash, and the id of the survivor"),
+        Some((_, number)) if number.parse::<u64>().is_ok() => Ok(text.to_owned()),
+        _ => Err("give the id of the lost cluster, a slash, and the number of the survivor"),
     }
 }
 

@@ -47,7 +47,7 @@ pub async fn run(
                 let status = node.status();
                 let (cluster, number) = status.cluster.zip(status.number).ok_or(cause)?;
                 config.force_new_cluster = Some(format!("{cluster}/{number}"));
-                config.id = Some(number);
+                config.number = Some(number);
             }
             // A replaced store is out of date, so it never continues alone.
             ErrorKind::Removed | ErrorKind::Replaced => {

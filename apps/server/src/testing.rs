@@ -77,7 +77,7 @@ impl Server {
 pub fn start_cluster(program: &Path, parent: &Path, count: u64, flags: &str) -> Vec<Server> {
     let mut nodes: Vec<Server> = Vec::new();
     for id in 1..=count {
-        let mut flags = format!("--id {id} {flags}");
+        let mut flags = format!("--number {id} {flags}");
         if let Some(first) = nodes.first() {
             flags += &format!(" --join {}", first.peer);
         }

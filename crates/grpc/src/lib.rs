@@ -72,9 +72,9 @@ mod missing_entries;
 mod net;
 mod node;
 mod options;
+mod outgoing_backup;
 mod service;
 mod shared;
-mod staging;
 mod status;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -19,7 +19,7 @@ use crate::members::callers::Callers;
 use crate::members::plan::{contains, is_joint};
 use crate::net::budget::Budget;
 use crate::options::Options;
-use crate::staging::Backups;
+use crate::outgoing_backup::Backups;
 use crate::status::{Member, Phase, Status};
 
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
@@ -271,14 +271,16 @@ impl Shared {
 
         // A removed voter still votes until the joint configuration has ended.
         let is_listed = |id| {
-            view.table.row(id).is_some_and(|row| !row.is_removed())
+            view.table
+                .replica(id)
+                .is_some_and(|replica| !replica.is_removed())
                 || view.configuration.voters_outgoing.contains(&id)
         };
         let ids = view
             .table
-            .rows
+            .replicas
             .iter()
-            .map(|row| row.id)
+            .map(|replica| replica.id)
             .filter(|id| is_listed(*id));
 
         Status {
@@ -312,8 +314,8 @@ impl Shared {
                 || configuration.voters_outgoing.contains(&id),
             metadata: view
                 .table
-                .row(id)
-                .map(|row| row.metadata.clone())
+                .replica(id)
+                .map(|replica| replica.metadata.clone())
                 .unwrap_or_default(),
             progress: followers.find(|follower| follower.id == id).cloned(),
         })

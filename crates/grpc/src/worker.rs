@@ -28,8 +28,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::machine::Machine;
 use crate::mailbox::Task;
 use crate::options::Options;
+use crate::outgoing_backup::Backups;
 use crate::shared::Shared;
-use crate::staging::Backups;
 
 pub(crate) struct Worker<M: Machine> {
     pub shared: Arc<Shared>,
@@ -46,7 +46,7 @@ impl<M: Machine> Worker<M> {
         let storage = RaftMachineStorage::open_or_create(dir, store_options)
             .map_err(|error| with_corruption_advice(error.into(), None))?;
         let backups = Backups::new(dir, machine.location());
-        backups.delete_staged();
+        backups.delete_outgoing();
         let shared = Arc::new(Shared::new(options, &storage, backups)?);
 
         let opened = start::resume(&shared, machine)

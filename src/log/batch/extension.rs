@@ -2,8 +2,8 @@
 //! log's last term at the end of the log, and may raise the commit index.
 //!
 //! An extension needs no copy of the group's state and few checks, and so takes fewer instructions
-//! than the general path, [`batch::stage`](super::stage). [`end_after`] compares the write with the
-//! state, and [`stage`] then encodes it without access to the state.
+//! than the general path, [`batch::encode`](super::encode). [`end_after`] compares the write with
+//! the state, and [`encode`] then encodes it without access to the state.
 //!
 //! Invariants:
 //! 1. The fast path refuses nothing. Any write that might be invalid is left to the general path.
@@ -13,7 +13,8 @@
 use std::sync::Arc;
 
 use super::{
-    AppendedRun, Effect, INDEX_MAX, Staged, Sync, Write, has_same_term_and_vote, is_conf_change,
+    AppendedRun, Effect, EncodedWrite, INDEX_MAX, Sync, Write, has_same_term_and_vote,
+    is_conf_change,
 };
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
@@ -58,7 +59,7 @@ struct CommitRecords {
 }
 
 /// Returns the end of the log after `write`, or `None` if the write is not an extension. Only the
-/// indexes of the first and the last entry are checked here; [`stage`] checks each entry.
+/// indexes of the first and the last entry are checked here; [`encode`] checks each entry.
 #[inline]
 pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd> {
     let first = write.entries.first()?;
@@ -102,12 +103,12 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
 /// Returns `None` if the write needs the general path after all: an entry is invalid, has another
 /// term, is a configuration change, or has to be compressed.
 #[inline]
-pub(crate) fn stage(
+pub(crate) fn encode(
     db: &Db,
     keys: &mut ExtensionKeys,
     write: &Write<'_>,
     end: &LogEnd,
-) -> Option<Staged> {
+) -> Option<EncodedWrite> {
     let group = keys.group;
     let entries = &*write.entries;
 
@@ -190,7 +191,7 @@ pub(crate) fn stage(
         );
     }
 
-    Some(Staged {
+    Some(EncodedWrite {
         changes: Arc::new(changes.finish()),
         sync: Sync::ByPolicy,
         is_empty: false,
@@ -202,19 +203,19 @@ pub(crate) fn stage(
     })
 }
 
-/// Returns whether the general path gives the same result as `staged`, which the fast path has made
-/// from `state` and `write` (invariant 2).
+/// Returns whether the general path gives the same result as `encoded`, which the fast path has
+/// made from `state` and `write` (invariant 2).
 pub(crate) fn equals_general(
     db: &Db,
     keys: &ExtensionKeys,
     state: &GroupState,
     write: &Write<'_>,
-    staged: &Staged,
+    encoded: &EncodedWrite,
 ) -> bool {
-    let Ok(general) = super::stage(db, keys.group, state, write) else {
+    let Ok(general) = super::encode(db, keys.group, state, write) else {
         return false;
     };
-    let Effect::Extend { byte_ranges, .. } = &staged.effect else {
+    let Effect::Extend { byte_ranges, .. } = &encoded.effect else {
         return false;
     };
     let Effect::Replace(effect) = &general.effect else {
@@ -224,37 +225,37 @@ pub(crate) fn equals_general(
     // The keys differ if another writer has begun a segment between the two encodings, so this
     // compares the bytes that the writer would pass to RocksDB.
     let segment = db.records.latest_segment();
-    let summary = |staged: &Staged| {
+    let summary = |encoded: &EncodedWrite| {
         (
-            bytes_in_segment(staged, segment),
-            staged.sync,
-            staged.is_empty,
-            staged.unchanged_up_to,
-            staged.next_state(state),
+            bytes_in_segment(encoded, segment),
+            encoded.sync,
+            encoded.is_empty,
+            encoded.unchanged_up_to,
+            encoded.next_state(state),
         )
     };
     let run = AppendedRun {
-        first_index: staged.unchanged_up_to + 1,
+        first_index: encoded.unchanged_up_to + 1,
         byte_ranges: byte_ranges.clone(),
     };
 
-    summary(staged) == summary(&general)
-        && staged.changes.states().eq(general.changes.states())
-        && staged.changes.entries() == general.changes.entries()
+    summary(encoded) == summary(&general)
+        && encoded.changes.states().eq(general.changes.states())
+        && encoded.changes.entries() == general.changes.entries()
         && effect.appended.as_slice() == [run]
 }
 
 /// Returns the bytes that RocksDB would get for a write if its entries went to `segment`, whose
 /// number is a part of their keys. Without a segment, returns the bytes unchanged.
-fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
+fn bytes_in_segment(encoded: &EncodedWrite, segment: Option<u64>) -> Vec<u8> {
     let Some(segment) = segment else {
-        return staged.changes.bytes().to_vec();
+        return encoded.changes.bytes().to_vec();
     };
 
     let mut buffer = Vec::new();
     let mut joined = BatchJoiner::new(&mut buffer);
-    let mut cursor = joined.begin(&staged.changes);
-    for change in staged.changes.entries() {
+    let mut cursor = joined.begin(&encoded.changes);
+    for change in encoded.changes.entries() {
         // The callback gets the length of each entry, which is not needed here.
         joined.add_through(&mut cursor, change, segment, drop);
     }

@@ -1,7 +1,7 @@
 //! One atomic write of several groups.
 //!
 //! The write consists of *parts*, each of which changes or destroys one group. A group may have
-//! several parts. [`MultiGroupWrite::stage`] locks the groups and validates the parts. The caller
+//! several parts. [`MultiGroupWrite::encode`] locks the groups and validates the parts. The caller
 //! then commits them with [`MultiGroupWrite::write`] or [`MultiGroupWrite::submit`].
 //!
 //! Invariants, in addition to those of each [`RaftLog`]:
@@ -22,7 +22,7 @@ use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::ExtensionKeys;
-use crate::log::batch::{self, Staged, Sync, Write};
+use crate::log::batch::{self, EncodedWrite, Sync, Write};
 use crate::log::group_commit::{GroupCommit, Reserved, Submission};
 use crate::rocks::db::Db;
 
@@ -31,7 +31,7 @@ const DESTROY_BYTES: usize = 512;
 
 /// The change of one group.
 pub(crate) enum GroupChange<'a> {
-    /// A log and a write to it. Staging takes the write and leaves an empty one in its place.
+    /// A log and a write to it. Encoding takes the write and leaves an empty one in its place.
     Write(&'a RaftLog, &'a mut Write<'static>),
     /// The id of a group to destroy, and its log if it is open. No record is read, so that a
     /// corrupt group can be destroyed.
@@ -45,7 +45,7 @@ pub(crate) struct MultiGroupWrite<'a> {
     /// The open groups that the parts name, sorted by [`lock_order`].
     groups: Vec<LockedGroup<'a>>,
     /// The parts that write to a group, in the caller's order and without the empty ones.
-    parts: Vec<StagedPart>,
+    parts: Vec<EncodedPart>,
     destroyed_ids: Vec<u64>,
     /// The encoded changes of all parts, including the destructions.
     changes: Vec<Arc<EncodedBatch>>,
@@ -54,10 +54,10 @@ pub(crate) struct MultiGroupWrite<'a> {
 }
 
 /// A validated and encoded write to one of the groups.
-struct StagedPart {
+struct EncodedPart {
     /// The position of the group in [`MultiGroupWrite::groups`].
     group_position: usize,
-    staged: Staged,
+    encoded: EncodedWrite,
 }
 
 /// An open group that the write changes.
@@ -102,7 +102,7 @@ impl<'a> MultiGroupWrite<'a> {
     /// # Errors
     /// [`Reason::BatchRefused`], [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`]: nothing was
     /// changed, and the staged snapshot files of all parts are deleted.
-    pub(crate) fn stage(
+    pub(crate) fn encode(
         db: &'a Db,
         commits: &'a GroupCommit,
         snapshots: &'a Arc<SnapshotDir>,
@@ -164,7 +164,7 @@ impl<'a> MultiGroupWrite<'a> {
             .ok()
     }
 
-    /// Stages a write against the state that the earlier parts leave its group in.
+    /// Encodes a write against the state that the earlier parts leave its group in.
     fn add_write(&mut self, log: &RaftLog, write: &Write<'_>) -> Result<()> {
         log.check_alive()?;
 
@@ -181,29 +181,29 @@ impl<'a> MultiGroupWrite<'a> {
         let previous_part = group
             .latest_part
             .and_then(|position| self.parts.get(position));
-        let staged = match previous_part {
+        let encoded = match previous_part {
             Some(part) => {
-                let state = log.state(|published| part.staged.next_state(published));
-                batch::stage(&log.db, log.group, &state, write)?
+                let state = log.state(|published| part.encoded.next_state(published));
+                batch::encode(&log.db, log.group, &state, write)?
             }
-            None => log.stage(&mut group.writer, write)?,
+            None => log.encode(&mut group.writer, write)?,
         };
 
-        self.sync = self.sync.max(staged.sync);
-        if !staged.is_empty {
+        self.sync = self.sync.max(encoded.sync);
+        if !encoded.is_empty {
             group.latest_part = Some(self.parts.len());
-            self.changes.push(Arc::clone(&staged.changes));
-            self.parts.push(StagedPart {
+            self.changes.push(Arc::clone(&encoded.changes));
+            self.parts.push(EncodedPart {
                 group_position,
-                staged,
+                encoded,
             });
         }
         Ok(())
     }
 
-    /// Stages the destruction of a group. `log` is `None` if the group is not open.
+    /// Encodes the destruction of a group. `log` is `None` if the group is not open.
     fn add_destroy(&mut self, db: &Db, group: u64, log: Option<&RaftLog>) -> Result<()> {
-        self.changes.push(batch::stage_destroy(db, group)?);
+        self.changes.push(batch::encode_destroy(db, group)?);
         self.destroyed_ids.push(group);
 
         // The snapshot files are deleted afterwards, so the write must be durable (invariant 4).
@@ -238,7 +238,7 @@ impl<'a> MultiGroupWrite<'a> {
 
         for part in self.parts {
             if let Some(group) = self.groups.get(part.group_position) {
-                group.log.publish_committed(part.staged, committed);
+                group.log.publish_committed(part.encoded, committed);
             }
         }
 
@@ -289,7 +289,7 @@ impl<'a> MultiGroupWrite<'a> {
             if let Some(group) = groups.get(part.group_position)
                 && let Some(memory) = memories.get_mut(part.group_position)
             {
-                group.log.publish_submitted(memory, part.staged, ticket);
+                group.log.publish_submitted(memory, part.encoded, ticket);
             }
         }
         for (group, mut memory) in groups.iter().zip(memories) {

@@ -43,7 +43,7 @@ impl Space {
         // A larger compaction runs in parts, and deletes its inputs after each part.
         let copy = sizes.sum::<u64>().min(COMPACTION_BYTES_MAX);
 
-        self.budget
+        self.gate
             .application_copy
             .store(copy.saturating_sub(running.bytes()), Ordering::Relaxed);
     }
@@ -74,11 +74,11 @@ impl Db {
         // before the next call.
         let mut running = self.space.for_application.lock();
         running.update(families);
-        let budget = &self.space.budget;
+        let gate = &self.space.gate;
         let purpose = Purpose::Write(BulkWrite::Snapshot);
         let unreserved_bytes = bytes.saturating_sub(running.bytes());
-        let fits = budget
-            .check(&budget.sst_disk, purpose, unreserved_bytes)
+        let fits = gate
+            .check(&gate.sst_disk, purpose, unreserved_bytes)
             .is_ok();
         self.health.pause_application(!fits);
 

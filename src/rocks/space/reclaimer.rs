@@ -80,7 +80,7 @@ impl Reclaimer {
     /// Starts the thread, and lets the deleter free the space of the WALs that the open has
     /// deleted.
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
-        db.space.budget.deleter.add(db.old_wals.lock().drain(..));
+        db.space.gate.deleter.add(db.old_wals.lock().drain(..));
 
         // The store may have been closed with work left, so make the first round look for it.
         db.space.compactions.update_events(|events| {
@@ -467,7 +467,7 @@ impl ReclaimWorker {
 
         // The memtables count as almost empty below an eighth of a segment, and the WAL files as
         // small below a whole segment.
-        let segment_bytes = db.space.budget.segment_bytes.load(Ordering::Relaxed);
+        let segment_bytes = db.space.gate.segment_bytes.load(Ordering::Relaxed);
         let unsealed_limit = segment_bytes.min(db.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
 
@@ -614,7 +614,7 @@ impl ReclaimWorker {
             space.release_deleted_files();
         }
 
-        while space.budget.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
+        while space.gate.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
             space.compactions.sleep_briefly();
         }
     }

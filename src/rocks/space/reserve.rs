@@ -13,8 +13,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::budget::Budget;
 use super::disk::{Disk, Probe, allocate, probe, probe_file};
+use super::gate::Gate;
 use super::rule::{METADATA_BYTES, Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{RESERVE_FILE, free_bytes, remove_file, sync_dir};
@@ -139,7 +139,7 @@ impl ReserveFile {
     }
 
     /// Returns whether the file has the wrong size, and can be given the configured size now.
-    pub(super) fn should_restore(&self, budget: &Budget) -> bool {
+    pub(super) fn should_restore(&self, gate: &Gate) -> bool {
         let present_bytes = self.present_bytes();
         if !self.has_wrong_size() {
             return false;
@@ -153,16 +153,15 @@ impl ReserveFile {
         // surplus, the file would take back the space that its deletion has just given to the store
         // (invariant 2).
         let wanted_bytes = self.bytes.saturating_mul(2).saturating_sub(present_bytes);
-        budget
-            .check(&self.disk, Purpose::Optional, wanted_bytes)
+        gate.check(&self.disk, Purpose::Optional, wanted_bytes)
             .is_ok()
     }
 
     /// Gives the file its configured size, and returns whether that has succeeded. A failure is
     /// only logged, because a store works without its reserve file.
-    pub(super) fn restore(&self, budget: &Budget) -> bool {
+    pub(super) fn restore(&self, gate: &Gate) -> bool {
         let path = self.path();
-        match self.resize_file(&path, budget) {
+        match self.resize_file(&path, gate) {
             Ok(()) => log::debug!(
                 "created the reserve file {} ({} bytes)",
                 path.display(),
@@ -174,7 +173,7 @@ impl ReserveFile {
     }
 
     /// Creates the file if necessary, and shrinks or grows it to the configured size.
-    fn resize_file(&self, path: &Path, budget: &Budget) -> io::Result<()> {
+    fn resize_file(&self, path: &Path, gate: &Gate) -> io::Result<()> {
         let file = File::options()
             .write(true)
             .create(true)
@@ -185,7 +184,7 @@ impl ReserveFile {
 
         // After a failure, free the added space again, but keep a smaller reserve file that existed
         // before.
-        self.grow(&file, budget).inspect_err(|_| match initial_len {
+        self.grow(&file, gate).inspect_err(|_| match initial_len {
             0 => drop(fs::remove_file(path)),
             _ => drop(file.set_len(initial_len)),
         })
@@ -194,13 +193,13 @@ impl ReserveFile {
     /// Allocates the whole file step by step, and then tests with a temporary file that a quota
     /// would allow the same size once more. Fails if that test does, or if a step would leave less
     /// free space than the configured size of the file (invariant 2).
-    fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
+    fn grow(&self, file: &File, gate: &Gate) -> io::Result<()> {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
 
         // Each step asks for its own length plus the size of the file, but holds only its length.
         let reserve_step =
-            |len| budget.reserve_part(&self.disk, Purpose::Optional, len + self.bytes, len);
+            |len| gate.reserve_part(&self.disk, Purpose::Optional, len + self.bytes, len);
 
         for (from, len) in steps.clone() {
             let _reservation = reserve_step(len).map_err(io::Error::other)?;

@@ -152,7 +152,7 @@ impl Db {
             .all(|other| other.name != file.name);
         if is_gone {
             self.space.compactions.drops.fetch_add(1, Ordering::Relaxed);
-            self.space.budget.deleter.add(deletion);
+            self.space.gate.deleter.add(deletion);
             log::debug!("dropped {sst}");
         }
         Ok(is_gone)

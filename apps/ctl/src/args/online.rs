@@ -18,9 +18,9 @@ pub enum OnlineCommand {
     Init(Target),
     /// Online: lets a node run at its new address; its original must never run again
     ConfirmMove(Target),
-    /// Online: invites an empty node, also one with a removed id, or promotes a learner
+    /// Online: invites an empty node, also one with a removed number, or promotes a learner
     Add(AddArgs),
-    /// Online: removes a member; only `add` lets its id return
+    /// Online: removes a member; only `add` lets its number return
     Remove(MemberArgs),
     /// Online: transfers leadership to a member
     Transfer(MemberArgs),
@@ -85,13 +85,13 @@ pub struct AddArgs {
     #[command(flatten)]
     pub target: Target,
 
-    /// Peer address of the new node, or address or id of a learner to promote
+    /// Peer address of the new node, or address or number of a learner to promote
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
 
-    /// Id of the new node [default: from its certificate, or chosen by the leader]
+    /// Number of the new node [default: from its certificate, or chosen by the leader]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub id: Option<u64>,
+    pub number: Option<u64>,
 
     /// Add the node without a vote
     #[arg(long)]
@@ -103,7 +103,7 @@ pub struct MemberArgs {
     #[command(flatten)]
     pub target: Target,
 
-    /// Id, peer address or client address of the member
+    /// Number, peer address or client address of the member
     #[arg(value_name = "MEMBER")]
     pub member: String,
 }

@@ -71,8 +71,8 @@ pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
     } else {
         NewMember::voter(address)
     };
-    if let Some(id) = args.id {
-        member = member.number(id);
+    if let Some(number) = args.number {
+        member = member.number(number);
     }
 
     eprintln!("adding {address}; waiting until it has caught up");

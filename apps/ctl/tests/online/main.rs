@@ -583,7 +583,7 @@ async fn add_invites_waiting_node() {
     assert_eq!(output.code, REFUSED, "{output}");
 
     let first = cluster.address(1);
-    let output = ask_as(&first, &["add", &address, "--id", "3"]).await;
+    let output = ask_as(&first, &["add", &address, "--number", "3"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
     let output = ask_as(&first, &["add", &address, "--learner", "--json"]).await;
     let json = assert_success(&output).json();

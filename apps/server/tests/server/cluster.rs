@@ -276,7 +276,7 @@ fn replaced_store_never_continues_alone() {
     let mut cluster = Cluster::of(3, "--alone-when-removed");
     cluster.nodes[2].process.kill();
 
-    let flags = format!("--id 3 --join {}", cluster.nodes[0].peer);
+    let flags = format!("--number 3 --join {}", cluster.nodes[0].peer);
     cluster.start(4, &flags).wait_until_ready();
 
     let outdated = &mut cluster.nodes[2];

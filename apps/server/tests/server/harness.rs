@@ -34,7 +34,7 @@ impl Cluster {
     /// Starts a further node, which is not among `nodes`.
     pub fn start(&self, id: u64, flags: &str) -> Server {
         let dir = self.dir.path().join(id.to_string());
-        let flags = format!("--id {id} {COMMON_FLAGS} {flags}");
+        let flags = format!("--number {id} {COMMON_FLAGS} {flags}");
         Server::start(Path::new(PROGRAM), &dir, &flags)
     }
 

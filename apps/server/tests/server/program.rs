@@ -58,7 +58,7 @@ fn invalid_flags_exit_with_2_and_create_nothing() {
         "--advertise 0.0.0.0:7482 --insecure",
         "--client-advertise 0.0.0.0:7481",
         "--tls-cert node.pem",
-        "--id 0",
+        "--number 0",
         "--force-new-cluster blue",
         "--log-level loud",
     ] {

@@ -15,8 +15,8 @@ use tonic::Status;
 use crate::error::{Error, Result};
 use crate::generated::admin::backup_part::Kind;
 use crate::generated::admin::{BackupPart, Empty};
+use crate::outgoing_backup::OutgoingBackup;
 use crate::shared::Shared;
-use crate::staging::Staged;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 /// The parts that wait for the network.
@@ -30,7 +30,7 @@ pub(crate) type Parts = ReceiverStream<Result<BackupPart, Status>>;
 
 /// Begins a backup of `store` in the background, and returns its parts. It ends early if the result
 /// is dropped or the node stops.
-pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, staged: Staged) -> Parts {
+pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, outgoing: OutgoingBackup) -> Parts {
     let (queue, parts) = mpsc::channel(QUEUE_LEN);
     let sender = Sender {
         shared: Arc::clone(shared),
@@ -39,7 +39,7 @@ pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, staged: Staged) -> Pa
 
     shared
         .runtime
-        .spawn_blocking(move || sender.run(store, staged));
+        .spawn_blocking(move || sender.run(store, outgoing));
     ReceiverStream::new(parts)
 }
 
@@ -50,14 +50,14 @@ struct Sender {
 
 impl Sender {
     /// Blocks until the backup is sent and deleted.
-    fn run(self, store: RaftStore, staged: Staged) {
-        let dir = staged.backup_dir();
+    fn run(self, store: RaftStore, outgoing: OutgoingBackup) {
+        let dir = outgoing.backup_dir();
         let result = self
             .prepare(store, &dir)
             .and_then(|()| self.send_files(&dir));
 
         // A receiver that sees the end finds no files on the node.
-        drop(staged);
+        drop(outgoing);
 
         if let Err(error) = result.and_then(|()| self.send_part(Kind::End(Empty {}))) {
             log::warn!("a backup has failed: {error}");

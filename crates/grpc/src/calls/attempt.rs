@@ -290,10 +290,10 @@ mod tests {
     use raft_rocks::{RaftMachineStorage, StoreOptions};
 
     use super::*;
-    use crate::generated::peer::{MemberRow, MemberTable};
+    use crate::generated::peer::{MemberTable, Replica};
     use crate::options::Options;
+    use crate::outgoing_backup::Backups;
     use crate::shared::Identity;
-    use crate::staging::Backups;
 
     /// Returns a call to node 1, which has no thread. Node 2 is the other member.
     fn call_without_thread() -> Call {
@@ -302,19 +302,19 @@ mod tests {
         let backups = Backups::new(dir.path(), DataLocation::Memory);
         let shared = Shared::new(Options::new("127.0.0.1:1"), &storage, backups).unwrap();
 
-        let rows = [1, 2].map(|id| MemberRow {
+        let replicas = [1, 2].map(|id| Replica {
             id,
             number: id,
             address: format!("127.0.0.1:{id}"),
-            ..MemberRow::default()
+            ..Replica::default()
         });
         shared.identity.get_or_init(|| Identity {
             cluster: "blue".into(),
-            contact: Arc::new(rows[0].contact()),
+            contact: Arc::new(replicas[0].contact()),
             instance: shared.instance.clone(),
         });
         shared.address_book.lock().set_table(Arc::new(MemberTable {
-            rows: rows.into(),
+            replicas: replicas.into(),
             ..MemberTable::default()
         }));
 

@@ -115,12 +115,12 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
         kind: Some(EditKind::Join(join)),
     };
     let table = MemberTable::from_bytes(&call.forward(&leader, header, Action::Edit(edit)).await?)?;
-    let Some(row) = table.joined(&shared.store_id, &shared.options.address) else {
+    let Some(replica) = table.joined(&shared.store_id, &shared.options.address) else {
         return Err(Error::unknown("the leader's response lacks this node"));
     };
 
     let record = LocalRecord {
-        contact: Some(row.contact()),
+        contact: Some(replica.contact()),
         first_table: Some(table),
     };
     start(call, Start::Join { cluster, record }, guard).await

@@ -18,7 +18,7 @@ use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
-use crate::generated::peer::{Edit, MemberRow};
+use crate::generated::peer::{Edit, Replica};
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::DEFAULT_TIMEOUT;
 use crate::shared::{Identity, Shared};
@@ -88,7 +88,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 }
 
 /// Does one round of a member's work: publishes its address and metadata through the leader. Probes
-/// the other nodes if it has no leader or no row in the table, or if it is the only member.
+/// the other nodes if it has no leader or no replica in the table, or if it is the only member.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     if call.shared.options.survivor()?.is_some() {
         let rival = find_rival(&call.shared).await;
@@ -98,14 +98,16 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
 
-    let own_row = table.members().find(|row| row.id == identity.contact.id);
-    if has_leader && let Some(row) = own_row {
+    let own_replica = table
+        .members()
+        .find(|replica| replica.id == identity.contact.id);
+    if has_leader && let Some(replica) = own_replica {
         // The next round retries a failed attempt.
-        if let Err(error) = publish(call, identity, row).await {
+        if let Err(error) = publish(call, identity, replica).await {
             log::info!("cannot publish the node's address and metadata: {error}");
         }
 
-        let is_sole_member = table.rows.len() == 1;
+        let is_sole_member = table.replicas.len() == 1;
         if !is_sole_member {
             *backoff = Backoff::default();
             return Ok(());
@@ -118,10 +120,10 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
     Ok(())
 }
 
-/// Asks the leader to store this node's address and metadata, unless `row` already has them.
-async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()> {
+/// Asks the leader to store this node's address and metadata, unless `replica` already has them.
+async fn publish(call: &Call, identity: &Identity, replica: &Replica) -> Result<()> {
     let metadata = call.shared.metadata.lock().clone();
-    if row.contact() == *identity.contact && row.metadata == metadata {
+    if replica.contact() == *identity.contact && replica.metadata == metadata {
         return Ok(());
     }
 

@@ -78,25 +78,25 @@ fn has_former_metadata(shared: &Shared, view: &View, id: u64) -> bool {
     let initial = &shared.options.metadata;
     let is_published = view
         .table
-        .row(id)
-        .is_some_and(|row| row.metadata == *initial);
+        .replica(id)
+        .is_some_and(|replica| replica.metadata == *initial);
     !is_published && *shared.metadata.lock() == *initial
 }
 
 /// Returns the reason why the store with the Raft id `id` does not have its final role yet.
 fn unsettled_role(view: &View, id: u64) -> Option<&'static str> {
-    let Some(row) = view.table.members().find(|row| row.id == id) else {
+    let Some(replica) = view.table.members().find(|replica| replica.id == id) else {
         return Some("it is no member anymore");
     };
 
-    let mut stores = view.table.with_number(row.number);
+    let mut stores = view.table.with_number(replica.number);
     if stores.any(|other| other.id < id) {
         return Some("it has not replaced its former store yet");
     }
     if is_joint(&view.configuration) {
         return Some("a change of the members is incomplete");
     }
-    if row.desired_role() == DesiredRole::Voter && !view.configuration.voters.contains(&id) {
+    if replica.desired_role() == DesiredRole::Voter && !view.configuration.voters.contains(&id) {
         return Some("it is catching up, and does not vote yet");
     }
     None

@@ -132,7 +132,7 @@ impl Call {
     /// deadline covers only the wait for these commands, and for an earlier backup.
     pub(crate) async fn backup(&self, dir: PathBuf) -> Result<()> {
         let backups = &self.shared.backups;
-        let turn = self.wait("an earlier backup", backups.stage()).await?;
+        let turn = self.wait("an earlier backup", backups.take_turn()).await?;
         let store = self.store_for_backup().await?;
 
         let writing = self.shared.runtime.spawn_blocking(move || {
@@ -285,7 +285,7 @@ impl Call {
         let newest_id = table
             .with_number(number)
             .last()
-            .map_or(INVALID_ID, |row| row.id);
+            .map_or(INVALID_ID, |replica| replica.id);
 
         let is_voter = |view: &View| {
             view.configuration.voters.contains(&newest_id) && !is_joint(&view.configuration)

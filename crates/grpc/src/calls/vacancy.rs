@@ -91,7 +91,7 @@ fn cannot_ask(cause: &Error, remedy: &str) -> Error {
 pub(super) async fn find_rival(shared: &Arc<Shared>) -> Option<String> {
     // The cluster of a removed node is meant to run next to its former one.
     let table = shared.table();
-    if table.rows.len() > 1 || table.needs_invitation {
+    if table.replicas.len() > 1 || table.needs_invitation {
         return None;
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::generated::peer::{Contact, MemberRow, MemberTable};
+use crate::generated::peer::{Contact, MemberTable, Replica};
 
 /// The table, and the contacts that are newer than it.
 ///
@@ -42,14 +42,16 @@ impl AddressBook {
 
     pub(crate) fn contact(&self, id: u64) -> Option<Contact> {
         let announced = self.announced.get(&id).cloned();
-        announced.or_else(|| self.table.row(id).map(MemberRow::contact))
+        announced.or_else(|| self.table.replica(id).map(Replica::contact))
     }
 
     /// Returns the newest known contact of each Raft id.
     pub(crate) fn contacts(&self) -> Vec<Contact> {
         let mut contacts = self.announced.clone();
-        for row in &self.table.rows {
-            contacts.entry(row.id).or_insert_with(|| row.contact());
+        for replica in &self.table.replicas {
+            contacts
+                .entry(replica.id)
+                .or_insert_with(|| replica.contact());
         }
         Vec::from_iter(contacts.into_values())
     }
@@ -60,7 +62,7 @@ impl AddressBook {
         let Some(known) = self.contact(id) else {
             self.table.check_not_retired(number)?;
 
-            // An assigned id without a row was removed. A higher id has joined after this node's
+            // An assigned id without a replica was removed. A higher id has joined after this node's
             // table was written.
             if id < self.table.next_id {
                 return Err(Error::removed(number));

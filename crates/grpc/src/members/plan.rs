@@ -4,7 +4,7 @@ use raft_rocks::raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, R
 use raft_rocks::raft::eraftpb::ConfState;
 
 use super::table::Liveness;
-use crate::generated::peer::{DesiredRole, MemberRow, MemberTable};
+use crate::generated::peer::{DesiredRole, MemberTable, Replica};
 
 /// One entry of the log: changes of the configuration, and the table that goes with them.
 #[derive(Debug, PartialEq)]
@@ -18,12 +18,12 @@ impl Change {
     /// Returns the change that stores `table`, adds its new members and removes its removed ones.
     pub(crate) fn to(table: MemberTable, configuration: &ConfState) -> Change {
         let mut steps = Vec::new();
-        for row in &table.rows {
-            let is_member = contains(configuration, row.id);
-            if row.is_removed() && is_member {
-                steps.push((RemoveNode, row.id));
-            } else if !row.is_removed() && !is_member {
-                steps.push((AddLearnerNode, row.id));
+        for replica in &table.replicas {
+            let is_member = contains(configuration, replica.id);
+            if replica.is_removed() && is_member {
+                steps.push((RemoveNode, replica.id));
+            } else if !replica.is_removed() && !is_member {
+                steps.push((AddLearnerNode, replica.id));
             }
         }
         Change { steps, table }
@@ -37,40 +37,41 @@ pub(crate) fn next_change(
     configuration: &ConfState,
     liveness: &Liveness,
 ) -> Option<Change> {
-    let is_promotable = |row: &MemberRow| {
-        row.desired_role() == DesiredRole::Voter
-            && configuration.learners.contains(&row.id)
-            && liveness.caught_up.contains(&row.id)
+    let is_promotable = |replica: &Replica| {
+        replica.desired_role() == DesiredRole::Voter
+            && configuration.learners.contains(&replica.id)
+            && liveness.caught_up.contains(&replica.id)
     };
-    let removal_of = |row: &MemberRow| {
+    let removal_of = |replica: &Replica| {
         let mut table = table.clone();
-        table.remove(row.id);
+        table.remove(replica.id);
         Change::to(table, configuration)
     };
 
-    for row in table.members() {
-        // An older row with the same number is the member that this row is to replace.
+    for replica in table.members() {
+        // An older replica with the same number is the member that this replica is to replace.
         let predecessor = table
-            .with_number(row.number)
-            .find(|other| other.id < row.id);
+            .with_number(replica.number)
+            .find(|other| other.id < replica.id);
         let mut change = match predecessor {
-            None if is_promotable(row) => Change::to(table.clone(), configuration),
+            None if is_promotable(replica) => Change::to(table.clone(), configuration),
             // Complete the replacement.
             Some(old)
-                if liveness.is_gone(old, &row.address) && liveness.caught_up.contains(&row.id) =>
+                if liveness.is_gone(old, &replica.address)
+                    && liveness.caught_up.contains(&replica.id) =>
             {
                 removal_of(old)
             }
             // Abandon the replacement: the old member has returned, or its number was given to
             // another node by mistake.
-            Some(old) if liveness.live.contains(&old.id) && liveness.dead.contains(&row.id) => {
-                removal_of(row)
+            Some(old) if liveness.live.contains(&old.id) && liveness.dead.contains(&replica.id) => {
+                removal_of(replica)
             }
             _ => continue,
         };
 
-        if is_promotable(row) {
-            change.steps.push((AddNode, row.id));
+        if is_promotable(replica) {
+            change.steps.push((AddNode, replica.id));
         }
         return Some(change);
     }
@@ -78,14 +79,14 @@ pub(crate) fn next_change(
     pruning(table, configuration)
 }
 
-/// Returns the change that deletes each row that is marked as removed and whose id has left the
-/// configuration. Returns `None` if the table has no such row.
+/// Returns the change that deletes each replica that is marked as removed and whose id has left the
+/// configuration. Returns `None` if the table has no such replica.
 fn pruning(table: &MemberTable, configuration: &ConfState) -> Option<Change> {
     let mut pruned = table.clone();
     pruned
-        .rows
-        .retain(|row| !row.is_removed() || contains(configuration, row.id));
-    if pruned.rows.len() == table.rows.len() {
+        .replicas
+        .retain(|replica| !replica.is_removed() || contains(configuration, replica.id));
+    if pruned.replicas.len() == table.replicas.len() {
         return None;
     }
     Some(Change::to(pruned, configuration))

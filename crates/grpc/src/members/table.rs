@@ -2,14 +2,15 @@
 //!
 //! A member has two names. People and certificates use its *number*, which an empty store takes
 //! over when it replaces a lost one. Raft uses its *id*, which belongs to one store. A number is
-//! *retired* once its member has been removed without a replacement.
+//! *retired* once its member has been removed without a replacement. The table has a *replica* for
+//! each id.
 //!
 //! Invariants:
 //! 1. No Raft id is assigned twice, so a store that has lost its votes never votes again.
-//! 2. A row stays until its id has left the configuration, also a joint one. The cluster may need
+//! 2. A replica stays until its id has left the configuration, also a joint one. The cluster may need
 //!    the member's vote until then.
-//! 3. Apart from removed rows, a number has at most two rows: a member, and its replacement.
-//! 4. A retired number gets no further row until a member has readmitted it. Its certificate cannot
+//! 3. Apart from removed replicas, a number has at most two replicas: a member, and its replacement.
+//! 4. A retired number gets no further replica until a member has readmitted it. Its certificate cannot
 //!    be revoked, so no claim of a joiner is enough.
 
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use prost::Message as _;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
-use crate::generated::peer::{Contact, DesiredRole, Join, MemberRow, MemberTable};
+use crate::generated::peer::{Contact, DesiredRole, Join, MemberTable, Replica};
 
 /// The number in a join or an invitation that leaves the choice to its receiver.
 pub(crate) const ANY_NUMBER: u64 = 0;
@@ -37,14 +38,14 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// Returns whether the store of `row` may be replaced by one that runs at `new_address`. Two
+    /// Returns whether the store of `replica` may be replaced by one that runs at `new_address`. Two
     /// stores cannot share an address, so the leader need not wait for the old one's silence then.
-    pub(crate) fn is_gone(&self, row: &MemberRow, new_address: &str) -> bool {
-        row.address == new_address || self.dead.contains(&row.id)
+    pub(crate) fn is_gone(&self, replica: &Replica, new_address: &str) -> bool {
+        replica.address == new_address || self.dead.contains(&replica.id)
     }
 }
 
-impl MemberRow {
+impl Replica {
     pub(crate) fn contact(&self) -> Contact {
         Contact {
             id: self.id,
@@ -65,32 +66,33 @@ impl MemberTable {
             .map_err(|error| Error::failed(format!("cannot decode the table of members: {error}")))
     }
 
-    pub(crate) fn row(&self, id: u64) -> Option<&MemberRow> {
-        self.rows.iter().find(|row| row.id == id)
+    pub(crate) fn replica(&self, id: u64) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// Returns the rows that are not removed.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &MemberRow> {
-        self.rows.iter().filter(|row| !row.is_removed())
+    /// Returns the replicas that are not removed.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| !replica.is_removed())
     }
 
-    /// Returns the row of the member with this number, and then that of its replacement, if any.
-    pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &MemberRow> {
-        self.members().filter(move |row| row.number == number)
+    /// Returns the replica of the member with this number, and then that of its replacement, if any.
+    pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &Replica> {
+        self.members()
+            .filter(move |replica| replica.number == number)
     }
 
     /// Returns the member with this number, or fails if there is none. During a replacement, it
-    /// returns the older of the two rows.
-    pub(crate) fn member(&self, number: u64) -> Result<&MemberRow> {
+    /// returns the older of the two replicas.
+    pub(crate) fn member(&self, number: u64) -> Result<&Replica> {
         let member = self.with_number(number).next();
         member
             .ok_or_else(|| Error::invalid(format!("node {number} is no member; check the status")))
     }
 
-    /// Returns the row that the join of this store at this address has added.
-    pub(crate) fn joined(&self, store_id: &[u8], address: &str) -> Option<&MemberRow> {
+    /// Returns the replica that the join of this store at this address has added.
+    pub(crate) fn joined(&self, store_id: &[u8], address: &str) -> Option<&Replica> {
         self.members()
-            .find(|row| row.store_id == store_id && row.address == address)
+            .find(|replica| replica.store_id == store_id && replica.address == address)
     }
 
     pub(crate) fn check_not_retired(&self, number: u64) -> Result<()> {
@@ -115,8 +117,8 @@ impl MemberTable {
             EditKind::Join(join) => table.join(sender, join, voters, liveness)?,
             EditKind::Promote(number) => {
                 self.member(number)?;
-                for row in self.with_number(number) {
-                    table.set_desired_role(row.id, DesiredRole::Voter);
+                for replica in self.with_number(number) {
+                    table.set_desired_role(replica.id, DesiredRole::Voter);
                 }
             }
             // A retry of a completed removal succeeds.
@@ -127,8 +129,8 @@ impl MemberTable {
             }
             EditKind::Remove(number) => {
                 self.member(number)?;
-                for row in self.with_number(number) {
-                    table.remove(row.id);
+                for replica in self.with_number(number) {
+                    table.remove(replica.id);
                 }
             }
             EditKind::Readmit(number) if self.retired_numbers.contains(&number) => {
@@ -147,22 +149,22 @@ impl MemberTable {
     fn publish(&mut self, sender: &Contact, metadata: Vec<u8>) -> Result<()> {
         check_metadata(&metadata)?;
 
-        if let Some(row) = self.row_mut(sender.id)
-            && row.address_version <= sender.address_version
+        if let Some(replica) = self.replica_mut(sender.id)
+            && replica.address_version <= sender.address_version
         {
-            row.address.clone_from(&sender.address);
-            row.address_version = sender.address_version;
-            row.metadata = metadata;
+            replica.address.clone_from(&sender.address);
+            replica.address_version = sender.address_version;
+            replica.metadata = metadata;
         }
         Ok(())
     }
 
-    /// Marks a row as removed, and retires its number unless another store has it.
+    /// Marks a replica as removed, and retires its number unless another store has it.
     pub(crate) fn remove(&mut self, id: u64) {
         let Some(number) = self
             .members()
-            .find(|row| row.id == id)
-            .map(|row| row.number)
+            .find(|replica| replica.id == id)
+            .map(|replica| replica.number)
         else {
             return;
         };
@@ -173,7 +175,7 @@ impl MemberTable {
         }
     }
 
-    /// Adds a row under the next unused Raft id, and returns the new member's contact.
+    /// Adds a replica under the next unused Raft id, and returns the new member's contact.
     pub(crate) fn push(
         &mut self,
         number: u64,
@@ -181,7 +183,7 @@ impl MemberTable {
         join: Join,
         desired_role: DesiredRole,
     ) -> Contact {
-        let row = MemberRow {
+        let replica = Replica {
             // A new table has the `next_id` 0, which is no valid Raft id.
             id: self.next_id.max(1),
             number,
@@ -191,10 +193,10 @@ impl MemberTable {
             desired_role: desired_role.into(),
             metadata: join.metadata,
         };
-        let contact = row.contact();
+        let contact = replica.contact();
 
-        self.next_id = row.id + 1;
-        self.rows.push(row);
+        self.next_id = replica.id + 1;
+        self.replicas.push(replica);
         contact
     }
 
@@ -222,10 +224,10 @@ impl MemberTable {
 
         // Only empty stores join, and a voter's store is not empty. A joiner with the store id of a
         // voter is therefore an old copy of that store, which lacks its votes.
-        if let Some(row) = self
+        if let Some(replica) = self
             .with_number(number)
-            .find(|row| row.store_id == join.store_id)
-            && voters.contains(&row.id)
+            .find(|replica| replica.store_id == join.store_id)
+            && voters.contains(&replica.id)
         {
             return Err(Error::invalid(format!(
                 "the store is a copy from before node {number} joined; move the directory aside \
@@ -274,11 +276,14 @@ impl MemberTable {
         if joiner.number != ANY_NUMBER {
             return joiner.number;
         }
-        if let Some(row) = self.members().find(|row| row.store_id == join.store_id) {
-            return row.number;
+        if let Some(replica) = self
+            .members()
+            .find(|replica| replica.store_id == join.store_id)
+        {
+            return replica.number;
         }
 
-        let mut used = BTreeSet::from_iter(self.rows.iter().map(|row| row.number));
+        let mut used = BTreeSet::from_iter(self.replicas.iter().map(|replica| replica.number));
         used.extend(&self.retired_numbers);
         used.extend(&self.readmitted_numbers);
 
@@ -293,7 +298,7 @@ impl MemberTable {
     fn check_address_is_free(&self, address: &str, number: u64) -> Result<()> {
         match self
             .members()
-            .find(|row| row.address == address && row.number != number)
+            .find(|replica| replica.address == address && replica.number != number)
         {
             None => Ok(()),
             Some(member) => Err(Error::invalid(format!(
@@ -327,18 +332,18 @@ impl MemberTable {
     }
 
     /// Returns the newer of two stores with this number.
-    fn replacement_of(&self, number: u64) -> Option<&MemberRow> {
+    fn replacement_of(&self, number: u64) -> Option<&Replica> {
         self.with_number(number).nth(1)
     }
 
     fn set_desired_role(&mut self, id: u64, desired_role: DesiredRole) {
-        if let Some(row) = self.row_mut(id) {
-            row.set_desired_role(desired_role);
+        if let Some(replica) = self.replica_mut(id) {
+            replica.set_desired_role(desired_role);
         }
     }
 
-    fn row_mut(&mut self, id: u64) -> Option<&mut MemberRow> {
-        self.rows.iter_mut().find(|row| row.id == id)
+    fn replica_mut(&mut self, id: u64) -> Option<&mut Replica> {
+        self.replicas.iter_mut().find(|replica| replica.id == id)
     }
 }
 

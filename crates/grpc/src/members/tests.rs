@@ -60,7 +60,7 @@ fn remove(table: &MemberTable, number: u64) -> MemberTable {
 }
 
 fn ids(table: &MemberTable) -> Vec<u64> {
-    Vec::from_iter(table.members().map(|row| row.id))
+    Vec::from_iter(table.members().map(|replica| replica.id))
 }
 
 fn liveness(caught_up: &[u64], dead: &[u64]) -> Liveness {
@@ -99,18 +99,18 @@ fn join_refuses_a_members_address_and_the_empty_copy_of_a_voter() {
 }
 
 #[test]
-fn id_and_number_are_not_reused_after_their_row_is_pruned() {
+fn id_and_number_are_not_reused_after_their_replica_is_pruned() {
     let removed = remove(&two_voters(), 2);
     let pruning = next_change(&removed, &ConfState::from(([1], [])), &Liveness::default());
     let table = pruning.unwrap().table;
-    assert_eq!(table.rows.len(), 1);
+    assert_eq!(table.replicas.len(), 1);
 
     assert_eq!(
         join(&table, 2, "b", "C").unwrap_err().kind(),
         ErrorKind::Removed
     );
     assert_eq!(
-        join(&table, 0, "b", "C").unwrap().rows[1].contact(),
+        join(&table, 0, "b", "C").unwrap().replicas[1].contact(),
         contact(3, 3, "b", 0)
     );
 }
@@ -143,7 +143,7 @@ fn removal_includes_the_replacement_and_can_be_repeated() {
     assert_eq!(table.retired_numbers, [2]);
     assert_eq!(remove(&table, 2), table);
 
-    // The rows stay for as long as the configuration has their ids.
+    // The replicas stay for as long as the configuration has their ids.
     assert_eq!(plan(&table, &Liveness::default()), None);
 }
 
@@ -179,7 +179,7 @@ fn further_store_takes_over_at_once_at_the_address_of_a_replacement() {
 fn former_address_is_not_published_again() {
     let moved = contact(2, 2, "c", 1);
     let table = edit(&two_voters(), Kind::Publish(vec![1]), &moved).unwrap();
-    assert_eq!(table.rows[1].contact(), moved);
+    assert_eq!(table.replicas[1].contact(), moved);
     assert_eq!(
         edit(&table, Kind::Publish(vec![2]), &contact(2, 2, "b", 0)).unwrap(),
         table
@@ -220,12 +220,12 @@ fn swap_at_the_same_address_needs_only_a_caught_up_replacement() {
 }
 
 #[test]
-fn removed_member_is_heard_until_its_row_is_pruned() {
+fn removed_member_is_heard_until_its_replica_is_pruned() {
     let mut table = remove(&two_voters(), 2);
     let sender = contact(2, 2, "b", 0);
     address_book_of(table.clone()).check(&sender).unwrap();
 
-    table.rows.pop();
+    table.replicas.pop();
     let address_book = address_book_of(table);
     for sender in [sender, contact(2, 7, "b", 0), contact(7, 2, "b", 0)] {
         assert_eq!(

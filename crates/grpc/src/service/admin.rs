@@ -98,14 +98,14 @@ impl Admin for AdminService {
 
     async fn backup(&self, request: Request<Empty>) -> RpcResult<Self::BackupStream> {
         let call = self.authorize(&request)?;
-        let staging = self.shared.backups.stage();
-        let staged = call.wait("an earlier backup", staging).await?;
+        let turn = self.shared.backups.take_turn();
+        let outgoing = call.wait("an earlier backup", turn).await?;
 
         let store = call.store_for_backup().await?;
 
         // A node that has lagged knows only now whether the caller was removed.
         check_operator(&self.shared, &request)?;
-        Ok(Response::new(sender::send(&self.shared, store, staged)))
+        Ok(Response::new(sender::send(&self.shared, store, outgoing)))
     }
 
     async fn scrub(&self, request: Request<Empty>) -> RpcResult<Empty> {

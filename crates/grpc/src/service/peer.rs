@@ -337,17 +337,19 @@ impl PeerService {
     }
 
     /// Fails unless `sender` may request `action`. Any node may ask to join. Other actions need a
-    /// row in this node's table, which lists all members if this node leads.
+    /// replica in this node's table, which lists all members if this node leads.
     fn check_may_request(&self, sender: &Contact, action: &Action) -> Result<()> {
         let table = self.shared.table();
-        match (action, table.row(sender.id)) {
+        match (action, table.replica(sender.id)) {
             (
                 Action::Edit(Edit {
                     kind: Some(EditKind::Join(_)),
                 }),
                 _,
             ) => Ok(()),
-            (_, Some(row)) if !row.is_removed() => self.shared.address_book.lock().check(sender),
+            (_, Some(replica)) if !replica.is_removed() => {
+                self.shared.address_book.lock().check(sender)
+            }
             // The sender has joined after this table was written, so another node leads by now.
             (_, None) if sender.id >= table.next_id => {
                 table.check_not_retired(sender.number)?;

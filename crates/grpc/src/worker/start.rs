@@ -76,8 +76,8 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     // A backup, and a repair that loses data, give a store a new id.
     if membership
         .table
-        .row(*id)
-        .is_some_and(|row| row.store_id != shared.store_id)
+        .replica(*id)
+        .is_some_and(|replica| replica.store_id != shared.store_id)
     {
         return Err(Error::invalid(format!(
             "the store is a restored backup, or was repaired with a loss, and can lack votes; if \
@@ -248,7 +248,12 @@ fn check_may_force(
 
         // The seeds may omit members. A copy at a foreign address asks none, because it may run
         // next to its original.
-        let members = Vec::from_iter(former.table.members().map(|row| row.address.clone()));
+        let members = Vec::from_iter(
+            former
+                .table
+                .members()
+                .map(|replica| replica.address.clone()),
+        );
         if !has_moved || members.contains(&options.address) {
             addresses.extend(members);
         }
@@ -393,7 +398,10 @@ impl Membership {
     }
 
     fn is_sole_member(&self) -> bool {
-        self.table.rows.iter().all(|row| row.id == self.contact.id)
+        self.table
+            .replicas
+            .iter()
+            .all(|replica| replica.id == self.contact.id)
     }
 
     /// Returns the value of `force_new_cluster` with which this node replaces its cluster.

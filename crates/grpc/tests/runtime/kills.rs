@@ -53,7 +53,7 @@ enum Step {
     /// The leader has found the joiner caught up, and has proposed the promotion or the swap.
     VoteProposed,
     Joint,
-    /// The configuration is final, but the table still has the row of a replaced member.
+    /// The configuration is final, but the table still has the replica of a replaced member.
     VoteCommitted,
     PruningProposed,
 }
@@ -249,7 +249,7 @@ async fn wait_for_kill(cluster: &mut Cluster<Register>, trap: &Trap) -> u64 {
     kill.victim
 }
 
-/// Checks that exactly the running nodes vote and have rows, and that the joiner has the data.
+/// Checks that exactly the running nodes vote and have replicas, and that the joiner has the data.
 async fn check_end(cluster: &Cluster<Register>, voters: &[u64]) {
     let joiner = cluster.node(JOINER);
     let value = joiner.query(Consistency::Linearizable, |machine, _| machine.0.clone());
@@ -264,7 +264,7 @@ async fn check_end(cluster: &Cluster<Register>, voters: &[u64]) {
         .await;
 
         let table = until("a pruned table", async || {
-            Some(stored_table(node)).filter(|table| table.rows.len() == ids.len())
+            Some(stored_table(node)).filter(|table| table.replicas.len() == ids.len())
         })
         .await;
         assert_eq!(table.next_id, JOINER + 1);

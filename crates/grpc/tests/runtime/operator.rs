@@ -69,8 +69,8 @@ pub async fn end_of<M: Machine>(cluster: &mut Cluster<M>, number: u64) -> Result
 pub async fn wait_for_stored_address<M: Machine>(cluster: &Cluster<M>, number: u64) {
     for node in cluster.nodes().values() {
         until("the stored address", async || {
-            let mut rows = stored_table(node).rows.into_iter();
-            rows.find(|row| row.address == cluster.address(number))
+            let mut replicas = stored_table(node).replicas.into_iter();
+            replicas.find(|replica| replica.address == cluster.address(number))
         })
         .await;
     }

@@ -90,7 +90,7 @@ async fn member_that_has_missed_a_readmission_follows_the_readmitted_leader() {
     cluster.wipe(4).await;
     cluster.node(3).remove(4).await.unwrap();
     until("a pruned table", async || {
-        (stored_table(cluster.node(3)).rows.len() == 3).then_some(())
+        (stored_table(cluster.node(3)).replicas.len() == 3).then_some(())
     })
     .await;
     cluster.kill(3).await;

@@ -20,7 +20,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The inputs of the admission rule. [`Space`](super::Space) shares them with the writers of
 /// snapshot files. This type holds no handle of RocksDB, because a staged snapshot can outlive its
 /// database.
-pub(crate) struct Budget {
+pub(crate) struct Gate {
     pub(super) sst_disk: Disk,
     pub(super) wal_disk: Disk,
     /// The disk of the snapshot files, and their sizes. Set by
@@ -37,7 +37,7 @@ pub(crate) struct Budget {
     pub(super) deleter: Deleter,
 }
 
-impl Budget {
+impl Gate {
     /// Reserves `bytes` on `disk`, if the admission rule accepts them.
     pub(super) fn reserve(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Reservation> {
         self.reserve_part(disk, purpose, bytes, bytes)
@@ -121,7 +121,7 @@ impl Budget {
     }
 }
 
-impl SnapshotSpace for Budget {
+impl SnapshotSpace for Gate {
     fn admit(&self, bytes: u64, write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
         let purpose = Purpose::Write(BulkWrite::Snapshot);
         let disk = match self.snapshots.get() {

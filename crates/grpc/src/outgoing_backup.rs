@@ -9,16 +9,16 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::error::{Error, Result};
 
-/// The name of the staging directory, in the directory of the store.
-const STAGING_DIR: &str = "outgoing-backup";
+/// The name of the directory for outgoing backups, in the directory of the store.
+const OUTGOING_DIR: &str = "outgoing-backup";
 
 /// The backups of one node.
 ///
 /// Invariants:
-/// 1. At most one backup is staged, because each keeps the disk space of deleted files in use.
-/// 2. The staging directory exists only with a [`Staged`], or from a crash to the next start.
+/// 1. At most one backup is outgoing, because each keeps the disk space of deleted files in use.
+/// 2. Its directory exists only with an [`OutgoingBackup`], or from a crash to the next start.
 pub(crate) struct Backups {
-    staging_dir: PathBuf,
+    outgoing_dir: PathBuf,
     turn: Arc<Mutex<()>>,
     has_external_data: bool,
 }
@@ -26,7 +26,7 @@ pub(crate) struct Backups {
 impl Backups {
     pub(crate) fn new(store_dir: &Path, location: DataLocation) -> Self {
         Backups {
-            staging_dir: store_dir.join(STAGING_DIR),
+            outgoing_dir: store_dir.join(OUTGOING_DIR),
             turn: Arc::default(),
             has_external_data: matches!(location, DataLocation::External { .. }),
         }
@@ -43,40 +43,41 @@ impl Backups {
     }
 
     /// Deletes the remains of a crash. The caller must have locked the store.
-    pub(crate) fn delete_staged(&self) {
-        delete(&self.staging_dir);
+    pub(crate) fn delete_outgoing(&self) {
+        delete(&self.outgoing_dir);
     }
 
-    /// Waits until no other backup is staged.
-    pub(crate) async fn stage(&self) -> Staged {
-        Staged {
+    /// Waits until no other backup is outgoing.
+    pub(crate) async fn take_turn(&self) -> OutgoingBackup {
+        OutgoingBackup {
             _turn: Arc::clone(&self.turn).lock_owned().await,
-            staging_dir: self.staging_dir.clone(),
+            outgoing_dir: self.outgoing_dir.clone(),
         }
     }
 
-    /// Waits until the staged backup is deleted.
+    /// Waits until the outgoing backup is deleted.
     pub(crate) async fn wait_until_idle(&self) {
         drop(self.turn.lock().await);
     }
 }
 
-/// The right to use the staging directory. Its drop deletes that, and can block on the disk.
-pub(crate) struct Staged {
-    staging_dir: PathBuf,
+/// The right to use the directory for outgoing backups. Its drop deletes that, and can block on the
+/// disk.
+pub(crate) struct OutgoingBackup {
+    outgoing_dir: PathBuf,
     _turn: OwnedMutexGuard<()>,
 }
 
-impl Staged {
+impl OutgoingBackup {
     /// Returns the place for the backup. The store's temporary files are next to it.
     pub(crate) fn backup_dir(&self) -> PathBuf {
-        self.staging_dir.join("backup")
+        self.outgoing_dir.join("backup")
     }
 }
 
-impl Drop for Staged {
+impl Drop for OutgoingBackup {
     fn drop(&mut self) {
-        delete(&self.staging_dir);
+        delete(&self.outgoing_dir);
     }
 }
 
