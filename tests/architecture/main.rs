@@ -26,8 +26,8 @@ const LEVELS: [&str; 12] = [
 ];
 
 /// The modules of the gRPC runtime, from the lowest to the highest.
-const RUNTIME_LEVELS: &str = "generated status error machine net certs members options mailbox outgoing_backup shared backup \
-    metrics calls worker service client missing_entries lifecycle node testing";
+const RUNTIME_LEVELS: &str = "generated status error machine net certs members options query mailbox \
+    outgoing_backup shared backup metrics calls worker service client missing_entries lifecycle node testing";
 
 /// The modules of the server, from the lowest to the highest.
 const SERVER_LEVELS: &str = "kv config members service port resp http instance cli testing";

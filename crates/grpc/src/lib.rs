@@ -73,6 +73,7 @@ mod net;
 mod node;
 mod options;
 mod outgoing_backup;
+mod query;
 mod service;
 mod shared;
 mod status;

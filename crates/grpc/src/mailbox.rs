@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use raft_rocks::RaftStore;
 use raft_rocks::node::Envelope;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
@@ -17,6 +16,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::{Contact, LocalRecord};
 use crate::net::budget::Reservation;
+use crate::query::Query;
 
 /// The number in [`Action::HandOver`] that lets the leader choose its successor.
 pub(crate) const BEST_SUCCESSOR: u64 = 0;
@@ -35,16 +35,9 @@ pub enum Consistency {
     Local,
 }
 
-/// A function of the machine, the store and their log index. The machine's type is erased, so that
-/// only the thread and the handle are generic.
-pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore, u64) + Send>;
-
-/// The index and the output of a command, whose type is erased for the same reason.
+/// The index and the output of a command. The type is erased, so that only the thread and the
+/// handle are generic.
 pub(crate) type AnyOutput = Box<dyn Any + Send>;
-
-/// A function that all attempts of a query share. The attempt that succeeds takes it. The caller
-/// owns it, because no budget can count the memory that it has captured.
-pub(crate) type Query = Weak<Mutex<Option<QueryFunction>>>;
 
 /// The events that a node can wait for before it runs.
 pub(crate) enum Start {
@@ -74,7 +67,7 @@ pub(crate) enum Task {
     },
     Query {
         consistency: Consistency,
-        query: Query,
+        query: Weak<dyn Query>,
         reply: Reply<()>,
     },
     /// The reply has the index of the snapshot.

@@ -1,6 +1,5 @@
 //! The handle of a node.
 
-use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::path::Path;
@@ -9,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_rocks::{DatabaseReader, RaftStore};
-use tokio::sync::oneshot;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
@@ -25,6 +23,7 @@ use crate::machine::{Applied, Machine, Rows};
 use crate::mailbox::{Consistency, Route};
 use crate::members::table::check_metadata;
 use crate::options::Options;
+use crate::query::{FunctionQuery, NodeState};
 use crate::shared::Shared;
 use crate::status::{Phase, Status};
 
@@ -220,8 +219,9 @@ impl<M: Machine> Node<M> {
         consistency: Consistency,
         query: impl FnOnce(&M, &Rows<DatabaseReader<'_>>) -> T + Send + 'static,
     ) -> Result<T> {
-        self.query_store(consistency, |machine, store, index| {
-            let reader = store.database();
+        self.run_query(consistency, |machine, state| {
+            let reader = state.store.database();
+            let index = state.index;
             query(machine, &Rows { reader, index })
         })
         .await
@@ -233,9 +233,9 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// As [`query`](Self::query).
     pub async fn rows(&self, consistency: Consistency) -> Result<Rows> {
-        self.query_store(consistency, |_, store, index| Rows {
-            reader: store.pinned_reader(),
-            index,
+        self.run_query(consistency, |_, state| Rows {
+            reader: state.store.pinned_reader(),
+            index: state.index,
         })
         .await
     }
@@ -251,25 +251,17 @@ impl<M: Machine> Node<M> {
         self.call().wait_for_index(index).await
     }
 
-    /// Runs `query` with the machine, the store and their index on the node's thread, and returns
-    /// its result.
-    async fn query_store<T: Send + 'static>(
+    /// Runs `function` on the node's thread, and returns its result.
+    async fn run_query<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        query: impl FnOnce(&M, &RaftStore, u64) -> T + Send + 'static,
+        function: impl FnOnce(&M, &NodeState<'_>) -> T + Send + 'static,
     ) -> Result<T> {
-        let (sender, result) = oneshot::channel();
-        let function = move |machine: &dyn Any, store: &RaftStore, index| {
-            // The mailbox erases the machine's type, which is always `M`.
-            if let Some(machine) = machine.downcast_ref() {
-                let _ = sender.send(query(machine, store, index));
-            }
-        };
+        let query = Arc::new(FunctionQuery::new(function));
+        self.call().query(consistency, query.clone()).await?;
 
-        self.call().query(consistency, Box::new(function)).await?;
-        result
-            .await
-            .map_err(|_| Error::failed("the query has not run"))
+        let result = query.take_result();
+        result.ok_or_else(|| Error::failed("the query has not run"))
     }
 }
 

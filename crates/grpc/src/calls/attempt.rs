@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -21,10 +20,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ForwardRequest, Header};
-use crate::mailbox::{AnyOutput, Claim, Consistency, Proposal, QueryFunction, Reply, Route, Task};
+use crate::mailbox::{AnyOutput, Claim, Consistency, Proposal, Reply, Route, Task};
 use crate::net::budget::Budget;
 use crate::net::connector::channel;
 use crate::options::TIMEOUT_MAX;
+use crate::query::Query;
 use crate::shared::{Shared, no_leader};
 
 /// A node, and the deadline of a request to it.
@@ -151,14 +151,13 @@ impl Call {
         )
     }
 
-    /// Lets the node's thread take and run the function in `query`. A query changes nothing, so its
-    /// errors never leave an unknown outcome.
+    /// Lets the node's thread run a query. A query changes nothing, so its errors never leave an
+    /// unknown outcome.
     pub(crate) async fn query_once(
         &self,
         consistency: Consistency,
-        query: &Arc<Mutex<Option<QueryFunction>>>,
+        query: &Arc<dyn Query>,
     ) -> Result<()> {
-        // The thread gets only a weak reference, so a caller that gives up frees the function.
         let query = Arc::downgrade(query);
         let task = |reply| Task::Query {
             consistency,

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::attempt::Call;
 use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::DesiredRole;
-use crate::mailbox::{Consistency, QueryFunction};
+use crate::mailbox::Consistency;
 use crate::members::plan::is_joint;
+use crate::query::{Barrier, Query};
 use crate::shared::{Shared, View};
 use crate::status::Phase;
 
@@ -27,8 +27,7 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
         ..call.clone()
     };
 
-    let no_work: QueryFunction = Box::new(|_, _, _| {});
-    let query = Arc::new(Mutex::new(Some(no_work)));
+    let query: Arc<dyn Query> = Arc::new(Barrier);
     match call.query_once(Consistency::Linearizable, &query).await {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::Stopped => return Err(error),

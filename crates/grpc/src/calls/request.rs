@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use raft_rocks::RaftStore;
 use raft_rocks::raft::INVALID_ID;
 use tokio::time::{Instant, timeout};
@@ -22,10 +21,11 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::invite_response::Result as Invited;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, Edit, Empty, Invitation, MemberTable};
-use crate::mailbox::{AnyOutput, BEST_SUCCESSOR, Consistency, QueryFunction, Route, Task};
+use crate::mailbox::{AnyOutput, BEST_SUCCESSOR, Consistency, Route, Task};
 use crate::members::plan::{contains, is_joint};
 use crate::members::table::ANY_NUMBER;
 use crate::net::connector::channel;
+use crate::query::{Barrier, Query};
 use crate::shared::View;
 use crate::status::Phase;
 
@@ -104,13 +104,12 @@ impl Call {
         self.retry(Effect::AtMostOnce, attempt).await
     }
 
-    /// Runs `function` on the node's thread, at most once.
+    /// Runs `query` on the node's thread.
     pub(crate) async fn query(
         &self,
         consistency: Consistency,
-        function: QueryFunction,
+        query: Arc<dyn Query>,
     ) -> Result<()> {
-        let query = Arc::new(Mutex::new(Some(function)));
         self.retry(Effect::Idempotent, || self.query_once(consistency, &query))
             .await
     }
@@ -152,7 +151,7 @@ impl Call {
     /// Returns the store once it has all acknowledged commands.
     pub(crate) async fn store_for_backup(&self) -> Result<RaftStore> {
         self.shared.backups.check_is_possible()?;
-        self.query(Consistency::Linearizable, Box::new(|_, _, _| {}))
+        self.query(Consistency::Linearizable, Arc::new(Barrier))
             .await?;
         Ok(self.shared.storage()?.store().clone())
     }

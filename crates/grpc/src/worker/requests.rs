@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use prost::Message as _;
@@ -15,8 +15,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::Contact;
 use crate::generated::peer::forward_request::Action;
 use crate::machine::Machine;
-use crate::mailbox::{BEST_SUCCESSOR, Consistency, Query, Reply};
+use crate::mailbox::{BEST_SUCCESSOR, Consistency, Reply};
 use crate::members::plan::Change;
+use crate::query::{NodeState, Query};
 use crate::shared::{Shared, no_leader};
 use crate::status::Phase;
 
@@ -29,20 +30,47 @@ struct Accepted {
     table: Vec<u8>,
 }
 
+/// A query, and the way back to its caller.
+struct Read {
+    query: Weak<dyn Query>,
+    reply: Reply<()>,
+}
+
+impl Read {
+    /// Runs the query unless its caller has given up. A panic fails only this read, because a query
+    /// does not change the machine.
+    fn run(self, state: &NodeState<'_>) {
+        let Some(query) = self.query.upgrade() else {
+            return;
+        };
+        if self.reply.is_abandoned() {
+            return;
+        }
+
+        match catch_unwind(AssertUnwindSafe(|| query.run(state))) {
+            Ok(()) => self.reply.send(Ok(())),
+            Err(panic) => {
+                let text = format!("the query has panicked: {}", panic_text(&*panic));
+                self.reply.send(Err(Error::failed(text)));
+            }
+        }
+    }
+}
+
 /// The caller of a request that the node has accepted.
 enum Pending {
     Action {
         table: Vec<u8>,
         reply: Reply<Vec<u8>>,
     },
-    Read(Query, Reply<()>),
+    Read(Read),
 }
 
 impl Pending {
     fn fail(self, error: Error) {
         match self {
             Pending::Action { reply, .. } => reply.send(Err(error)),
-            Pending::Read(_, reply) => reply.send(Err(error)),
+            Pending::Read(read) => read.reply.send(Err(error)),
         }
     }
 }
@@ -52,10 +80,10 @@ pub(super) struct Requests {
     shared: Arc<Shared>,
     pending: HashMap<RequestId, Pending>,
     /// The queries that may run now.
-    queries: VecDeque<(Query, Reply<()>)>,
+    queries: VecDeque<Read>,
     /// The queries with [`Consistency::Leader`], each with the commit index at its start. A
     /// follower can apply and acknowledge a command before the leader, which waits for its disk.
-    leader_queries: VecDeque<(u64, Query, Reply<()>)>,
+    leader_queries: VecDeque<(u64, Read)>,
     /// The callers that wait for a snapshot, each with the least index that serves it.
     snapshot_waiters: Vec<(u64, Reply<u64>)>,
 }
@@ -117,7 +145,7 @@ impl Requests {
         &mut self,
         node: &mut DurableNode<impl Machine>,
         consistency: Consistency,
-        query: Query,
+        query: Weak<dyn Query>,
         reply: Reply<()>,
     ) {
         if self.shared.phase() != Phase::Running {
@@ -128,16 +156,17 @@ impl Requests {
             Consistency::Linearizable if node.leader().is_none() => reply.send(Err(no_leader())),
             Consistency::Linearizable => {
                 self.pending
-                    .insert(node.read(), Pending::Read(query, reply));
+                    .insert(node.read(), Pending::Read(Read { query, reply }));
             }
             Consistency::Leader if node.leading_term().is_none() => {
                 reply.send(Err(self.shared.not_leading()))
             }
             Consistency::Leader => {
                 let commit_index = node.status().commit_index;
-                self.leader_queries.push_back((commit_index, query, reply));
+                self.leader_queries
+                    .push_back((commit_index, Read { query, reply }));
             }
-            Consistency::Local => self.queries.push_back((query, reply)),
+            Consistency::Local => self.queries.push_back(Read { query, reply }),
         }
     }
 
@@ -164,9 +193,7 @@ impl Requests {
         };
 
         match (outcome, pending) {
-            (Outcome::Readable, Pending::Read(query, reply)) => {
-                self.queries.push_back((query, reply))
-            }
+            (Outcome::Readable, Pending::Read(read)) => self.queries.push_back(read),
             (Outcome::MembersChanged | Outcome::HandedOver, Pending::Action { table, reply }) => {
                 reply.send(Ok(table))
             }
@@ -188,8 +215,8 @@ impl Requests {
     fn queue_leader_queries(&mut self, applied_index: u64) {
         let waiting = &mut self.leader_queries;
         let due_count = waiting.partition_point(|(index, ..)| *index <= applied_index);
-        for (_, query, reply) in waiting.drain(..due_count) {
-            self.queries.push_back((query, reply));
+        for (_, read) in waiting.drain(..due_count) {
+            self.queries.push_back(read);
         }
     }
 
@@ -210,33 +237,21 @@ impl Requests {
         !self.queries.is_empty()
     }
 
-    /// Runs the queued queries until none is left or `deadline` has passed. A panic fails only its
-    /// own query, because a query does not change the machine.
+    /// Runs the queued queries until none is left or `deadline` has passed.
     pub(super) fn run_queries(&mut self, node: &TimedNode<impl Machine>, deadline: Instant) {
         if self.queries.is_empty() {
             return;
         }
 
         let timed = node.machine();
-        let index = timed.state_index(node.status().applied_index);
-        while let Some((query, reply)) = self.queries.pop_front() {
-            // The function is gone if its caller has given up, or an earlier attempt has run it.
-            let function = query.upgrade().and_then(|query| query.lock().take());
-            if let Some(function) = function
-                && !reply.is_abandoned()
-            {
-                let result = catch_unwind(AssertUnwindSafe(|| {
-                    function(&timed.machine, node.storage().store(), index)
-                }));
-                reply.send(match result {
-                    Ok(()) => Ok(()),
-                    Err(panic) => Err(Error::failed(format!(
-                        "the query has panicked: {}",
-                        panic_text(&*panic)
-                    ))),
-                });
-            }
+        let state = NodeState {
+            machine: &timed.machine,
+            store: node.storage().store(),
+            index: timed.state_index(node.status().applied_index),
+        };
 
+        while let Some(read) = self.queries.pop_front() {
+            read.run(&state);
             if Instant::now() >= deadline {
                 break;
             }
