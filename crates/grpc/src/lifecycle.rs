@@ -53,7 +53,7 @@ impl Lifecycle {
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
         if is_port_new {
-            *worker.shared.callers.lock() = Callers::NewAddress;
+            *worker.shared.first_start.callers.lock() = Callers::NewAddress;
         }
 
         // A runtime that shuts down drops the task, which must stop the node. That can happen
@@ -95,6 +95,7 @@ async fn run(
     let thread = spawn_blocking(|| worker.run());
     let background = async {
         if let Some(removal) = shared
+            .tasks
             .stopping
             .run_until_cancelled(maintenance::run(&shared))
             .await
@@ -106,7 +107,7 @@ async fn run(
         let options = &shared.options;
         if let Some(tls) = &options.tls {
             let renewing = renewal::run(tls, &options.address, options.election_timeout());
-            shared.stopping.run_until_cancelled(renewing).await;
+            shared.tasks.stopping.run_until_cancelled(renewing).await;
         }
     };
     let port = async {
@@ -116,7 +117,7 @@ async fn run(
                 listener,
                 routes(&shared),
                 shared.options.tls.clone(),
-                shared.stopping.clone(),
+                shared.tasks.stopping.clone(),
             )
             .await;
         }
@@ -125,13 +126,14 @@ async fn run(
     let gauges = async {
         #[cfg(feature = "metrics")]
         shared
+            .tasks
             .stopping
             .run_until_cancelled(crate::metrics::run(&shared, dir))
             .await;
     };
 
     let (close_result, ..) = tokio::join!(thread, background, certificates, port, gauges);
-    shared.backups.wait_until_idle().await;
+    shared.store.backups.wait_until_idle().await;
 
     // The cause of the stop takes precedence over a failure to close the store.
     let exit_result = shared

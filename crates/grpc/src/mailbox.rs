@@ -51,7 +51,7 @@ pub(crate) enum Start {
 
 /// A request to the node's thread, with the way back to its caller.
 pub(crate) enum Task {
-    /// The guard is that of `Shared::first_start`, which must outlast a caller that gives up.
+    /// The guard is that of `FirstStart::attempt`, which must outlast a caller that gives up.
     Start {
         start: Start,
         _guard: OwnedMutexGuard<()>,

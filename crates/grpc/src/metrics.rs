@@ -135,7 +135,7 @@ pub(crate) async fn run(shared: &Shared, dir: PathBuf) {
 
     // The labels need the Raft id, which a node gets when it creates or joins a cluster.
     let raft_id = loop {
-        if let Some(identity) = shared.identity.get() {
+        if let Some(identity) = shared.own.identity.get() {
             break identity.contact.id;
         }
         sleep(shared.options.election_timeout()).await;
@@ -149,7 +149,7 @@ pub(crate) async fn run(shared: &Shared, dir: PathBuf) {
 
 /// Records a proposal that has ended with `result`, unless the caller was refused or redirected.
 pub(crate) fn record_proposal<T>(shared: &Shared, took: Duration, result: &Result<T>) {
-    let Some(identity) = shared.identity.get() else {
+    let Some(identity) = shared.own.identity.get() else {
         return;
     };
     let kind = match result.as_ref().map_err(|error| error.kind()) {

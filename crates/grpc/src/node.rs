@@ -126,7 +126,7 @@ impl<M: Machine> Node<M> {
     /// from then on, because tonic's own shutdown waits for every client that keeps a stream open.
     pub fn routes(&self) -> Routes {
         let shared = self.shared();
-        shared.has_shared_routes.store(true, Ordering::SeqCst);
+        shared.tasks.has_shared_routes.store(true, Ordering::SeqCst);
         crate::service::routes(shared)
     }
 }
@@ -319,7 +319,7 @@ impl<M> Node<M> {
     /// [`ErrorKind::Stopped`]: the node has stopped, and its last status does not meet `condition`.
     pub async fn wait_for(&self, mut condition: impl FnMut(&Status) -> bool) -> Result<Status> {
         let shared = self.shared();
-        let mut views = shared.view.subscribe();
+        let mut views = shared.published.watch_view();
 
         loop {
             let status = shared.status();
@@ -374,7 +374,7 @@ impl<M> Node<M> {
     pub fn set_metadata(&self, metadata: impl Into<Vec<u8>>) -> Result<()> {
         let metadata = metadata.into();
         check_metadata(&metadata)?;
-        *self.shared().metadata.lock() = metadata;
+        *self.shared().own.metadata.lock() = metadata;
         Ok(())
     }
 

@@ -26,7 +26,7 @@ const ADMIN_REQUEST_BYTES_MAX: usize = 4 << 10;
 
 /// Returns both services.
 pub(crate) fn routes(shared: &Arc<Shared>) -> Routes {
-    shared.callers.lock().begin_listening();
+    shared.first_start.callers.lock().begin_listening();
 
     let peer = PeerServer::new(PeerService::new(shared));
     let admin = AdminServer::new(AdminService::new(shared))

@@ -139,7 +139,7 @@ fn wait_for_start<M: Machine>(
 }
 
 fn close_store(shared: &Shared) -> Result<()> {
-    let Some(storage) = shared.storage.lock().take() else {
+    let Some(storage) = shared.store.storage.lock().take() else {
         return Ok(());
     };
     let store = storage.store().clone();

@@ -38,6 +38,7 @@ pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, outgoing: OutgoingBac
     };
 
     shared
+        .tasks
         .runtime
         .spawn_blocking(move || sender.run(store, outgoing));
     ReceiverStream::new(parts)
@@ -68,7 +69,7 @@ impl Sender {
     /// Writes the backup to `dir`, and meanwhile keeps the receiver from timing out.
     fn prepare(&self, store: RaftStore, dir: &Path) -> Result<()> {
         let queue = self.queue.clone();
-        let signs_of_life = self.shared.runtime.spawn(async move {
+        let signs_of_life = self.shared.tasks.runtime.spawn(async move {
             loop {
                 sleep(PREPARING_INTERVAL).await;
                 let _ = queue.try_send(Ok(BackupPart::default()));
@@ -108,7 +109,7 @@ impl Sender {
     }
 
     fn send_part(&self, kind: Kind) -> Result<()> {
-        if self.shared.stopping.is_cancelled() {
+        if self.shared.tasks.stopping.is_cancelled() {
             return Err(self.shared.mailbox.stopped_error());
         }
         self.enqueue(Ok(BackupPart { kind: Some(kind) }))
@@ -117,13 +118,13 @@ impl Sender {
     /// Blocks while the queue is full.
     fn enqueue(&self, part: Result<BackupPart, Status>) -> Result<()> {
         let shared = &self.shared;
-        shared.runtime.block_on(async {
+        shared.tasks.runtime.block_on(async {
             tokio::select! {
                 biased;
                 result = self.queue.send(part) => {
                     result.map_err(|_| Error::unavailable("its receiver has left"))
                 }
-                () = shared.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
+                () = shared.tasks.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
                 // The timer is created only when it is needed, because a runtime that is shutting
                 // down refuses it.
                 () = async { sleep(STALL_TIMEOUT).await } => Err(Error::unavailable(format!(

@@ -48,7 +48,7 @@ impl Call {
         tokio::select! {
             biased;
             output = step => Ok(output),
-            () = self.shared.stopping.cancelled() => Err(self.shared.mailbox.stopped_error()),
+            () = self.shared.tasks.stopping.cancelled() => Err(self.shared.mailbox.stopped_error()),
             () = sleep_until(self.deadline) => Err(Error::unavailable(format!("timed out while waiting for {awaited}"))),
         }
     }
@@ -66,7 +66,7 @@ impl Call {
 
     /// Queues a small task for this node's thread, and waits for its reply.
     pub(crate) async fn on_thread<T>(&self, task: impl FnOnce(Reply<T>) -> Task) -> Result<T> {
-        self.queue(&self.shared.budgets.other_requests, 0, task)
+        self.queue(&self.shared.intake.other_requests, 0, task)
             .await
     }
 
@@ -104,7 +104,7 @@ impl Call {
     /// Proposes a command, unless the node knows no leader, or has to name that leader instead.
     pub(crate) async fn propose_once(&self, command: Bytes, route: Route) -> Result<AnyOutput> {
         let own_id = self.shared.identity()?.contact.id;
-        let leader = *self.shared.leader.borrow();
+        let leader = self.shared.published.leader();
         match route {
             Route::Forward if leader.is_none() => return Err(no_leader()),
             Route::Redirect if leader != Some(own_id) => return Err(self.shared.not_leading()),
@@ -127,7 +127,7 @@ impl Call {
         let result = tokio::select! {
             biased;
             error = self.withdraw_overdue(&claim) => Err(error),
-            result = self.queue(&self.shared.budgets.commands, len, task) => result,
+            result = self.queue(&self.shared.intake.commands, len, task) => result,
         };
         match result {
             // The node has stopped while the command was waiting.
@@ -167,7 +167,7 @@ impl Call {
 
         match self.on_thread(task).await {
             Ok(()) => Ok(()),
-            Err(_) if self.shared.stopping.is_cancelled() => {
+            Err(_) if self.shared.tasks.stopping.is_cancelled() => {
                 Err(self.shared.mailbox.stopped_error())
             }
             Err(error) => Err(error.without_effect()),
@@ -183,14 +183,14 @@ impl Call {
             sender,
             reply,
         };
-        self.queue(&self.shared.budgets.other_requests, len, task)
+        self.queue(&self.shared.intake.other_requests, len, task)
             .await
     }
 
     /// Runs an action on the leader, which may be this node.
     pub(crate) async fn on_leader(&self, action: Action) -> Result<Vec<u8>> {
         let identity = self.shared.identity()?;
-        if *self.shared.leader.borrow() == Some(identity.contact.id) {
+        if self.shared.published.leader() == Some(identity.contact.id) {
             return self.lead(action, Arc::clone(&identity.contact)).await;
         }
 
@@ -241,7 +241,7 @@ impl Call {
     /// Waits until `leader` has not led for an election timeout, and returns the error for a call
     /// that it has left unanswered. A former leader can still respond during that time.
     async fn wait_for_loss_of(&self, leader: &Contact) -> Error {
-        let mut leader_id = self.shared.leader.subscribe();
+        let mut leader_id = self.shared.published.watch_leader();
         loop {
             let _ = leader_id.wait_for(|id| *id != Some(leader.id)).await;
             sleep(self.shared.options.election_timeout()).await;
@@ -258,11 +258,11 @@ impl Call {
     /// Runs `last_step` once the commands in progress have ended, or after an election timeout. New
     /// commands wait until that step has ended.
     pub(crate) async fn after_commands<T>(&self, last_step: impl Future<Output = T>) -> T {
-        let _draining = self.shared.draining.read().await;
+        let _draining = self.shared.intake.draining.read().await;
 
         // Each running command holds a part of this budget, so the whole budget is free once all
         // have ended. New commands queue behind this reservation, even while it is incomplete.
-        let mut reserving = pin!(self.shared.budgets.commands.reserve_all());
+        let mut reserving = pin!(self.shared.intake.commands.reserve_all());
         let draining = Call::new(&self.shared, self.shared.options.election_timeout());
         let _reservation = draining.wait("commands", &mut reserving).await;
 
@@ -271,7 +271,7 @@ impl Call {
 
     /// Fails after the stop or the deadline, when an attempt could only end as unknown.
     fn check_may_begin(&self) -> Result<()> {
-        if self.shared.stopping.is_cancelled() {
+        if self.shared.tasks.stopping.is_cancelled() {
             return Err(self.shared.mailbox.stopped_error());
         }
         if Instant::now() >= self.deadline {
@@ -292,7 +292,8 @@ mod tests {
     use crate::generated::peer::{MemberTable, Replica};
     use crate::options::Options;
     use crate::outgoing_backup::Backups;
-    use crate::shared::Identity;
+    use crate::shared::own_member::Identity;
+    use crate::shared::view::View;
 
     /// Returns a call to node 1, which has no thread. Node 2 is the other member.
     fn call_without_thread() -> Call {
@@ -307,10 +308,10 @@ mod tests {
             address: format!("127.0.0.1:{id}"),
             ..Replica::default()
         });
-        shared.identity.get_or_init(|| Identity {
+        shared.own.identity.get_or_init(|| Identity {
             cluster: "blue".into(),
             contact: Arc::new(replicas[0].contact()),
-            instance: shared.instance.clone(),
+            instance: shared.own.instance.clone(),
         });
         shared.address_book.lock().set_table(Arc::new(MemberTable {
             replicas: replicas.into(),
@@ -324,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_redirect_names_a_leader_that_has_just_appeared() {
         let call = call_without_thread();
-        call.shared.view.send_modify(|view| view.leader = Some(2));
+        call.shared.published.begin_to_publish_leader(2);
 
         for (route, kind) in [
             (Route::Redirect, ErrorKind::NotLeader),
@@ -338,7 +339,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn queue_of_commands_is_bounded_in_bytes_after_their_callers_give_up() {
         let shared = call_without_thread().shared;
-        shared.leader.send_replace(Some(2));
+        shared.published.replace(View {
+            leader: Some(2),
+            ..View::default()
+        });
         let command = Bytes::from(vec![0; 1 << 20]);
 
         for _ in 0..24 {
@@ -346,7 +350,7 @@ mod tests {
             let result = call.propose_once(command.clone(), Route::Forward).await;
             assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
         }
-        assert!(shared.budgets.commands.try_reserve(command.len()).is_none());
+        assert!(shared.intake.commands.try_reserve(command.len()).is_none());
 
         assert!(shared.mailbox.pop_task().is_none());
         assert!(command.is_unique());
@@ -355,7 +359,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_command_begins_during_the_last_step_although_an_earlier_one_remains() {
         let call = call_without_thread();
-        let commands = &call.shared.budgets.commands;
+        let commands = &call.shared.intake.commands;
         let _earlier = commands.reserve(1).await;
 
         let last_step = async { commands.try_reserve(1) };

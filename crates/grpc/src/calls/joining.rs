@@ -39,7 +39,7 @@ pub(super) async fn try_init(call: &Call, requested: Instant) -> Result<()> {
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
 
-    let invitation = shared.invitation.lock().clone();
+    let invitation = shared.first_start.invitation.lock().clone();
     let answers = ask_seeds(call, invitation.as_ref()).await?;
     let check = vacancy::check(shared, &answers, requested.elapsed());
     call.wait("the seeds", check).await??;
@@ -66,7 +66,7 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
 
     // Use one copy throughout. If the invitation were withdrawn meanwhile, the node would otherwise
     // join the inviter's cluster without the invited number and role.
-    let invitation = shared.invitation.lock().clone();
+    let invitation = shared.first_start.invitation.lock().clone();
     let answers = ask_seeds(call, invitation.as_ref()).await?;
     let Some(FoundCluster { cluster, leader }) = find_cluster(&answers)? else {
         return Err(explain_wait(shared, &answers).await);
@@ -99,9 +99,9 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
         None => shared.options.stays_learner,
     };
     let join = Join {
-        store_id: shared.store_id.clone(),
+        store_id: shared.own.store_id.clone(),
         stays_learner,
-        metadata: shared.metadata.lock().clone(),
+        metadata: shared.own.metadata.lock().clone(),
         is_invited: invitation.is_some(),
     };
 
@@ -109,13 +109,13 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
         cluster: cluster.clone(),
         sender: Some(sender),
         receiver: leader.id,
-        instance: shared.instance.clone(),
+        instance: shared.own.instance.clone(),
     };
     let edit = Edit {
         kind: Some(EditKind::Join(join)),
     };
     let table = MemberTable::from_bytes(&call.forward(&leader, header, Action::Edit(edit)).await?)?;
-    let Some(replica) = table.joined(&shared.store_id, &shared.options.address) else {
+    let Some(replica) = table.joined(&shared.own.store_id, &shared.options.address) else {
         return Err(Error::unknown("the leader's response lacks this node"));
     };
 
@@ -147,12 +147,12 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
         shared.options.check_address(seed)?;
     }
 
-    if shared.identity.get().is_none() {
+    if shared.own.identity.get().is_none() {
         shared.check_is_empty()?;
-        *shared.invitation.lock() = Some(invitation.clone());
+        *shared.first_start.invitation.lock() = Some(invitation.clone());
         match try_join(call).await {
             // The node has joined, through this attempt or through that of the background task.
-            _ if shared.identity.get().is_some() => {}
+            _ if shared.own.identity.get().is_some() => {}
             // The node keeps the invitation, and may still join in the background.
             Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
                 return Err(error.with_kind(ErrorKind::OutcomeUnknown));
@@ -163,7 +163,7 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
                 return Ok(Invited::RetiredNumber(number));
             }
             result => {
-                shared.invitation.lock().take();
+                shared.first_start.invitation.lock().take();
                 result?;
             }
         }
@@ -257,7 +257,7 @@ async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
 async fn lock_first_start(call: &Call) -> Result<OwnedMutexGuard<()>> {
     call.wait(
         "an earlier start",
-        Arc::clone(&call.shared.first_start).lock_owned(),
+        Arc::clone(&call.shared.first_start.attempt).lock_owned(),
     )
     .await
 }

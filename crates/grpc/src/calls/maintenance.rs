@@ -21,7 +21,8 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::{Edit, Replica};
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::DEFAULT_TIMEOUT;
-use crate::shared::{Identity, Shared};
+use crate::shared::Shared;
+use crate::shared::own_member::Identity;
 use crate::status::Phase;
 
 const TICKS_PER_ROUND: u32 = 3;
@@ -64,7 +65,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 
     loop {
         let call = Call::new(shared, DEFAULT_TIMEOUT);
-        let identity = shared.identity.get();
+        let identity = shared.own.identity.get();
         let is_member = identity.is_some();
         let result = match identity {
             Some(identity) => keep_membership(&call, identity, &mut backoff).await,
@@ -92,11 +93,11 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     if call.shared.options.survivor()?.is_some() {
         let rival = find_rival(&call.shared).await;
-        *call.shared.rival.lock() = rival;
+        *call.shared.intake.rival.lock() = rival;
     }
 
     let table = call.shared.table();
-    let has_leader = call.shared.leader.borrow().is_some();
+    let has_leader = call.shared.published.leader().is_some();
 
     let own_replica = table
         .members()
@@ -122,7 +123,7 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
 
 /// Asks the leader to store this node's address and metadata, unless `replica` already has them.
 async fn publish(call: &Call, identity: &Identity, replica: &Replica) -> Result<()> {
-    let metadata = call.shared.metadata.lock().clone();
+    let metadata = call.shared.own.metadata.lock().clone();
     if replica.contact() == *identity.contact && replica.metadata == metadata {
         return Ok(());
     }

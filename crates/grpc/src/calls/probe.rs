@@ -14,7 +14,8 @@ use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
 use crate::net::connector::{CONNECT_TIMEOUT, channel, channel_to_socket};
 use crate::net::resolver::{cannot_resolve, check_is_known, lookup};
 use crate::options::Options;
-use crate::shared::{ANY_RECEIVER, Shared};
+use crate::shared::Shared;
+use crate::shared::own_member::ANY_RECEIVER;
 
 /// The answer from one address of a seed, or from a member.
 pub(super) struct Probed {
@@ -144,10 +145,10 @@ async fn probe(
 ) -> Result<ProbeResponse> {
     shared.options.check_reaches(None)?;
 
-    let identity = shared.identity.get();
+    let identity = shared.own.identity.get();
     let request = ProbeRequest {
         header: identity.map(|identity| identity.header_to(receiver)),
-        instance: shared.instance.clone(),
+        instance: shared.own.instance.clone(),
     };
 
     match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {

@@ -12,7 +12,8 @@ use crate::generated::peer::DesiredRole;
 use crate::mailbox::Consistency;
 use crate::members::plan::is_joint;
 use crate::query::{Barrier, Query};
-use crate::shared::{Shared, View};
+use crate::shared::Shared;
+use crate::shared::view::View;
 use crate::status::Phase;
 
 /// Fails with the reason if the node is not ready. Makes one attempt, which takes at most an
@@ -45,7 +46,7 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
 
 /// Checks everything that needs no message.
 fn check_state(shared: &Shared) -> Result<()> {
-    let view = shared.view.borrow().clone();
+    let view = shared.published.view().clone();
     if view.phase != Phase::Running {
         return Err(shared.not_running());
     }
@@ -79,7 +80,7 @@ fn has_former_metadata(shared: &Shared, view: &View, id: u64) -> bool {
         .table
         .replica(id)
         .is_some_and(|replica| replica.metadata == *initial);
-    !is_published && *shared.metadata.lock() == *initial
+    !is_published && *shared.own.metadata.lock() == *initial
 }
 
 /// Returns the reason why the store with the Raft id `id` does not have its final role yet.

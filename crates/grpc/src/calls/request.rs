@@ -26,7 +26,7 @@ use crate::members::plan::{contains, is_joint};
 use crate::members::table::ANY_NUMBER;
 use crate::net::connector::channel;
 use crate::query::{Barrier, Query};
-use crate::shared::View;
+use crate::shared::view::View;
 use crate::status::Phase;
 
 /// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends it.
@@ -122,7 +122,7 @@ impl Call {
         };
 
         let awaited = format!("the entry {index}");
-        let mut views = self.shared.view.subscribe();
+        let mut views = self.shared.published.watch_view();
         self.wait(&awaited, async { drop(views.wait_for(has_applied).await) })
             .await
     }
@@ -130,11 +130,11 @@ impl Call {
     /// Writes a backup with all commands that were acknowledged before the call to `dir`. The
     /// deadline covers only the wait for these commands, and for an earlier backup.
     pub(crate) async fn backup(&self, dir: PathBuf) -> Result<()> {
-        let backups = &self.shared.backups;
+        let backups = &self.shared.store.backups;
         let turn = self.wait("an earlier backup", backups.take_turn()).await?;
         let store = self.store_for_backup().await?;
 
-        let writing = self.shared.runtime.spawn_blocking(move || {
+        let writing = self.shared.tasks.runtime.spawn_blocking(move || {
             let result = store.backup(dir);
 
             // The stop of the node waits for the turn, and then expects the store to be closed.
@@ -150,7 +150,7 @@ impl Call {
 
     /// Returns the store once it has all acknowledged commands.
     pub(crate) async fn store_for_backup(&self) -> Result<RaftStore> {
-        self.shared.backups.check_is_possible()?;
+        self.shared.store.backups.check_is_possible()?;
         self.query(Consistency::Linearizable, Arc::new(Barrier))
             .await?;
         Ok(self.shared.storage()?.store().clone())
@@ -165,13 +165,13 @@ impl Call {
     /// Transfers leadership to the best successor. Does nothing unless this node leads.
     pub(crate) async fn hand_over(&self) -> Result<()> {
         let attempt = || async {
-            let is_member = self.shared.identity.get().is_some();
+            let is_member = self.shared.own.identity.get().is_some();
             if !is_member {
                 return Ok(());
             }
 
             let own_id = self.shared.identity()?.contact.id;
-            if *self.shared.leader.borrow() != Some(own_id) {
+            if self.shared.published.leader() != Some(own_id) {
                 return Ok(());
             }
             self.on_leader(Action::HandOver(BEST_SUCCESSOR))
@@ -327,7 +327,7 @@ impl Call {
         // background task can confirm the removal.
         if result.as_ref().is_err_and(Error::is_outcome_unknown) {
             let _ = self
-                .wait("the removal", self.shared.stopping.cancelled())
+                .wait("the removal", self.shared.tasks.stopping.cancelled())
                 .await;
         }
 
@@ -340,7 +340,7 @@ impl Call {
             _ => result?,
         };
 
-        if let Some(identity) = self.shared.identity.get() {
+        if let Some(identity) = self.shared.own.identity.get() {
             self.shared
                 .stop(Err(Error::removed(identity.contact.number)));
         }
@@ -358,7 +358,7 @@ impl Call {
 
     /// Waits until this node's view meets `condition`. A timeout or a stop is an unknown outcome.
     async fn wait_for_view(&self, awaited: &str, condition: impl Fn(&View) -> bool) -> Result<()> {
-        let mut views = self.shared.view.subscribe();
+        let mut views = self.shared.published.watch_view();
         self.wait_for_effect(awaited, async { drop(views.wait_for(condition).await) })
             .await
     }
@@ -372,7 +372,7 @@ impl Call {
     ) -> Result<T> {
         let mut backoff = FIRST_BACKOFF;
         let mut may_have_effect = false;
-        let mut leader = self.shared.leader.subscribe();
+        let mut leader = self.shared.published.watch_leader();
 
         loop {
             let error = match attempt().await {
@@ -397,7 +397,13 @@ impl Call {
             // The jitter separates two nodes that get `init` at the same time.
             let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
             let pausing = timeout(pause, leader.changed());
-            backoff = match self.shared.stopping.run_until_cancelled(pausing).await {
+            backoff = match self
+                .shared
+                .tasks
+                .stopping
+                .run_until_cancelled(pausing)
+                .await
+            {
                 // Earlier failures say nothing about a new leader.
                 Some(Ok(_)) => FIRST_BACKOFF,
                 _ => self.shared.options.tick.min(2 * backoff),

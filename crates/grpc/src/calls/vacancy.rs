@@ -95,7 +95,7 @@ pub(super) async fn find_rival(shared: &Arc<Shared>) -> Option<String> {
         return None;
     }
 
-    let own_cluster = &shared.identity.get()?.cluster;
+    let own_cluster = &shared.own.identity.get()?.cluster;
     for probed in probe_seeds(shared, &shared.options.seeds).await {
         if let Ok(response) = probed.response
             && response.leader.is_some()
@@ -126,7 +126,7 @@ pub(super) async fn check(shared: &Shared, answers: &[Probed], waited: Duration)
         )));
     }
 
-    let own_quiet = shared.callers.lock().quiet();
+    let own_quiet = shared.first_start.callers.lock().quiet();
     let mut results = vec![check_quiet(options, &options.address, &own_quiet, waited)];
     for probed in answers {
         results.push(check_seed(options, probed, waited).await);

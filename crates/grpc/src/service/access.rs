@@ -15,7 +15,8 @@ use crate::generated::peer::{Contact, Header};
 use crate::net::budget::Reservation;
 use crate::net::tls::Party;
 use crate::options::beyond_loopback;
-use crate::shared::{ANY_RECEIVER, Shared};
+use crate::shared::Shared;
+use crate::shared::own_member::ANY_RECEIVER;
 
 /// Returns the party in the caller's certificate, or `None` without TLS. Refuses a caller without a
 /// valid certificate of this cluster, or from beyond loopback if the node allows only loopback.
@@ -42,7 +43,7 @@ fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party
 
     // The handshake has verified the certificate, but a server of the application may trust further
     // authorities. Verify it against this cluster's authority.
-    if shared.has_shared_routes.load(Ordering::SeqCst) {
+    if shared.tasks.has_shared_routes.load(Ordering::SeqCst) {
         tls.verify(leaf, intermediates)?;
     }
     tls.identify(leaf).map(Some)
@@ -126,6 +127,6 @@ pub(super) fn check_sender<'a>(
 /// Reserves memory for a call of `len` bytes, or refuses the call if the budget is exhausted. It
 /// does not wait, because a waiting call would keep its bytes in memory.
 pub(super) fn admit(shared: &Shared, len: usize) -> Result<Reservation> {
-    let reservation = shared.budgets.remote_calls.try_reserve(len);
+    let reservation = shared.intake.remote_calls.try_reserve(len);
     reservation.ok_or_else(|| Error::unavailable("the node has too many requests; try again later"))
 }

@@ -98,7 +98,7 @@ impl Admin for AdminService {
 
     async fn backup(&self, request: Request<Empty>) -> RpcResult<Self::BackupStream> {
         let call = self.authorize(&request)?;
-        let turn = self.shared.backups.take_turn();
+        let turn = self.shared.store.backups.take_turn();
         let outgoing = call.wait("an earlier backup", turn).await?;
 
         let store = call.store_for_backup().await?;

@@ -27,7 +27,8 @@ use crate::net::connector::refuses_connections;
 use crate::net::frames::FrameReader;
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
-use crate::shared::{ANY_RECEIVER, Shared};
+use crate::shared::Shared;
+use crate::shared::own_member::ANY_RECEIVER;
 
 /// The responses to a stream of frames.
 type Receipts = mpsc::Sender<Result<Empty, Status>>;
@@ -68,7 +69,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
 
         // Look at the lock first: a start releases it only after the node has its cluster.
-        let is_starting = shared.first_start.try_lock().is_err();
+        let is_starting = shared.first_start.attempt.try_lock().is_err();
         let has_no_cluster = !is_starting && shared.check_is_empty().is_ok();
 
         let mut response = ProbeResponse {
@@ -77,10 +78,10 @@ impl Peer for PeerService {
         };
 
         // A node can be its own seed under another name, and must not hold up its own `init`.
-        let is_own_probe = request.instance == shared.instance;
+        let is_own_probe = request.instance == shared.own.instance;
         if has_no_cluster || is_own_probe {
             self.record_caller(request.header.as_ref(), certified)?;
-            response.quiet = Some(shared.callers.lock().quiet());
+            response.quiet = Some(shared.first_start.callers.lock().quiet());
             return Ok(Response::new(response));
         }
 
@@ -152,7 +153,7 @@ impl PeerService {
         self.until_end(&receipts, receiving).await;
         drop(receipts);
 
-        let stopping = &self.shared.stopping;
+        let stopping = &self.shared.tasks.stopping;
         stopping
             .run_until_cancelled(self.report_dead_leader(&sender))
             .await;
@@ -171,7 +172,7 @@ impl PeerService {
             result = step => result,
             () = receipts.closed() => return None,
             // Senders keep their streams open, so the node ends them, or no server could shut down.
-            () = shared.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
+            () = shared.tasks.stopping.cancelled() => Err(shared.mailbox.stopped_error()),
         };
 
         let error = match result {
@@ -266,7 +267,7 @@ impl PeerService {
     }
 
     async fn report_dead(&self, node: &Contact) {
-        let reservation = self.shared.budgets.messages.reserve(0).await;
+        let reservation = self.shared.intake.messages.reserve(0).await;
         let arrival = Arrival::Dead(node.id);
         self.shared.mailbox.push_arrival(arrival, reservation);
     }
@@ -277,7 +278,11 @@ impl PeerService {
             && self.shared.check_is_empty().is_ok()
         {
             check_sender(&self.shared, header, certified)?;
-            self.shared.callers.lock().record(header.clone());
+            self.shared
+                .first_start
+                .callers
+                .lock()
+                .record(header.clone());
         }
         Ok(())
     }
@@ -286,7 +291,7 @@ impl PeerService {
     async fn deliver(&self, envelope: &[u8], sender: &Contact) -> Result<()> {
         let shared = &self.shared;
         let own_id = shared.identity()?.contact.id;
-        let reservation = shared.budgets.messages.reserve(envelope.len()).await;
+        let reservation = shared.intake.messages.reserve(envelope.len()).await;
         let envelope = Envelope::from_bytes(envelope)?;
 
         let from = envelope.message().from;
@@ -319,7 +324,7 @@ impl PeerService {
         let is_for_seed = header.receiver == ANY_RECEIVER;
         let sender = check_header(&self.shared, Some(header), certified)?;
 
-        let view = self.shared.view.borrow().clone();
+        let view = self.shared.published.view().clone();
         let is_number_in_use = view.table.member(sender.number).is_ok();
         response.is_removed = view.proves_removal(sender.id);
         response.is_replaced = response.is_removed && is_number_in_use;

@@ -123,7 +123,7 @@ impl Commands {
     /// Refuses the waiting commands before a stop, which would leave their outcomes unknown if they
     /// kept beginning.
     fn refuse_if_draining(&mut self) {
-        if self.shared.draining.try_write().is_ok() {
+        if self.shared.intake.draining.try_write().is_ok() {
             return;
         }
 
@@ -175,7 +175,7 @@ impl Commands {
             Route::InTerm(term) => return Err(Error::not_in_term(term)),
         }
 
-        if let Some(reason) = &*self.shared.rival.lock() {
+        if let Some(reason) = &*self.shared.intake.rival.lock() {
             return Err(self.shared.takes_no_commands(reason));
         }
         Ok(node.propose(command)?)

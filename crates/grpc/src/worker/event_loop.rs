@@ -15,7 +15,8 @@ use crate::error::Result;
 use crate::machine::Machine;
 use crate::mailbox::{Arrival, Task};
 use crate::net::rate_limited_log::RateLimitedLog;
-use crate::shared::{Shared, View, already_in_cluster};
+use crate::shared::view::View;
+use crate::shared::{Shared, already_in_cluster};
 use crate::status::Phase;
 
 /// The time that one step may spend on each of these: taking tasks, proposing commands, and running
@@ -196,7 +197,7 @@ impl<M: Machine> EventLoop<M> {
 
         // A joining node has no members until its first snapshot.
         let has_state = !self.node.members().voters.is_empty();
-        self.shared.publish(View {
+        self.shared.published.replace(View {
             phase: if has_state {
                 Phase::Running
             } else {

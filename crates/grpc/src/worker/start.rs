@@ -24,7 +24,9 @@ use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTabl
 use crate::machine::Machine;
 use crate::mailbox::Start;
 use crate::members::survivor::Survivor;
-use crate::shared::{Identity, Shared, View, random_id};
+use crate::shared::Shared;
+use crate::shared::own_member::{Identity, random_id};
+use crate::shared::view::View;
 use crate::status::Phase;
 
 /// The name of the metadata record is this prefix and the cluster's id.
@@ -77,7 +79,7 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     if membership
         .table
         .replica(*id)
-        .is_some_and(|replica| replica.store_id != shared.store_id)
+        .is_some_and(|replica| replica.store_id != shared.own.store_id)
     {
         return Err(Error::invalid(format!(
             "the store is a restored backup, or was repaired with a loss, and can lack votes; if \
@@ -113,7 +115,7 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         shared.options.address,
         membership.as_survivor(shared).advice()
     );
-    shared.publish(View {
+    shared.published.replace(View {
         phase: Phase::Moved,
         ..View::default()
     });
@@ -158,7 +160,7 @@ pub(super) fn begin<M: Machine>(
 
 /// Records that the cluster has removed this node, for a later forced cluster.
 pub(super) fn record_removal(shared: &Shared) -> Result<()> {
-    let Some(identity) = shared.identity.get() else {
+    let Some(identity) = shared.own.identity.get() else {
         return Ok(());
     };
 
@@ -261,7 +263,10 @@ fn check_may_force(
 
     addresses.sort();
     addresses.dedup();
-    shared.runtime.block_on(check_none_runs(shared, &addresses))
+    shared
+        .tasks
+        .runtime
+        .block_on(check_none_runs(shared, &addresses))
 }
 
 /// Forms a new cluster from the store's data, with this node as its only member. The new cluster
@@ -344,8 +349,8 @@ impl Membership {
     /// Returns the membership in a cluster with a new random id, whose only voter is this node.
     fn for_new_cluster(shared: &Shared, number: u64, retired_numbers: Vec<u64>) -> Result<Self> {
         let join = Join {
-            store_id: shared.store_id.clone(),
-            metadata: shared.metadata.lock().clone(),
+            store_id: shared.own.store_id.clone(),
+            metadata: shared.own.metadata.lock().clone(),
             ..Join::default()
         };
         let mut table = MemberTable {
@@ -492,10 +497,10 @@ impl Membership {
         drop(address_book);
 
         let contact = Arc::new(contact);
-        shared.identity.get_or_init(|| Identity {
+        shared.own.identity.get_or_init(|| Identity {
             cluster,
             contact,
-            instance: shared.instance.clone(),
+            instance: shared.own.instance.clone(),
         });
         EventLoop::new(shared, node).map(Box::new)
     }

@@ -1,0 +1,36 @@
+//! The limits on the inputs that a node takes.
+
+use parking_lot::Mutex;
+use tokio::sync::RwLock;
+
+use crate::net::budget::Budget;
+
+/// The size of each budget. It equals the default limit of a leader's uncommitted commands.
+const BUDGET_BYTES: u32 = 16 << 20;
+
+/// Each kind of input has a budget of its own, so that no kind can crowd out another.
+pub(crate) struct Intake {
+    pub messages: Budget,
+    pub commands: Budget,
+    /// Queries and administration.
+    pub other_requests: Budget,
+    /// The calls of other processes, which are refused instead of waiting for this budget.
+    pub remote_calls: Budget,
+    /// A call holds a read lock while it lets the commands in progress end before a stop.
+    pub draining: RwLock<()>,
+    /// The reason for which the survivor of a forced cluster refuses commands, if it does.
+    pub rival: Mutex<Option<String>>,
+}
+
+impl Intake {
+    pub(super) fn new() -> Self {
+        Intake {
+            messages: Budget::new(BUDGET_BYTES),
+            commands: Budget::new(BUDGET_BYTES),
+            other_requests: Budget::new(BUDGET_BYTES),
+            remote_calls: Budget::new(BUDGET_BYTES),
+            draining: RwLock::default(),
+            rival: Mutex::default(),
+        }
+    }
+}
