@@ -263,6 +263,7 @@ pub use storage::corruption::Health;
 pub use storage::sizes::{DiskUsage, GroupSize};
 pub use storage::stats::Stats;
 pub use storage::store_batch::StoreBatch;
+pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 
 /// Encodes and decodes the entries in the database (feature `tools`). The book describes their
@@ -286,7 +287,6 @@ pub mod internal {
     pub use crate::rocks::health::scrub::ScrubPosition;
     #[cfg(feature = "tools")]
     pub use crate::rocks::open::fuzzing::{fuzz_manifest, fuzz_sst_end, fuzz_wal};
-    pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 }
 
 // The module `docs`, which build.rs makes from the book. Its examples are compiled by `Pages`

@@ -32,7 +32,6 @@ pub(crate) mod rows;
 pub(crate) mod sizes;
 pub(crate) mod stats;
 pub(crate) mod store_batch;
-#[cfg(feature = "internal")]
 pub(crate) mod supply;
 
 use std::collections::BTreeMap;

@@ -37,15 +37,15 @@ pub struct SuppliedEntries {
 }
 
 /// Reads the log of a running node for the repair of other nodes. It does not keep the store open.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct EntrySupplier {
     log: Weak<RaftLog>,
     group: u64,
 }
 
 impl RaftMachineStorage {
-    /// Returns a reader of this log for nodes whose entries are corrupt.
-    #[doc(hidden)]
+    /// Returns a reader of this log for the [repair](crate::docs::repair) of another node whose
+    /// entries are corrupt. The gRPC runtime serves its results to `raft-rocks-ctl repair --from`.
     pub fn entry_supplier(&self) -> EntrySupplier {
         EntrySupplier {
             log: Arc::downgrade(&self.group.log),
