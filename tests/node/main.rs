@@ -46,6 +46,7 @@ mod random;
 mod ranges;
 mod reads;
 mod rows;
+mod scripts;
 mod services;
 mod tombstones;
 mod transfers;
