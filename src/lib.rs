@@ -309,5 +309,6 @@ pub mod docs {
 /// Compiles the examples in these documents.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/guide/raw-node.md")]
+#[doc = include_str!("../docs/guide/transport.md")]
 #[doc = include_str!("../docs/guide/migration.md")]
 struct Pages;
