@@ -1,7 +1,7 @@
 //! Group commit: the single write path of a store, shared by all of its groups.
 //!
-//! A sync costs the same for one write as for a hundred, and the next writes can be encoded and
-//! written while it runs. The writes queued by all groups are merged into one RocksDB write, and
+//! A sync costs the same for one write as for a hundred, and the next writes can be encoded while
+//! it runs. The writes queued by all groups are merged into one RocksDB write, and
 //! one sync acknowledges everything that was written before it began. [`queue`] defines the order
 //! of writes, syncs and acknowledgements; this module adds the database and the threads.
 //!
@@ -66,13 +66,11 @@ pub(crate) struct Committed {
     pub durable: bool,
 }
 
-/// The journal of the queue: writes to the database and measures how long writes and syncs take.
+/// The journal of the queue: writes to the database and measures how long syncs take.
 struct DatabaseJournal {
     db: Arc<Db>,
     /// The moving average duration of a sync, in nanoseconds.
     sync_nanos: AtomicU64,
-    /// The moving average duration of writing one request, in nanoseconds.
-    write_nanos: AtomicU64,
     /// The time at which the committer began to wait for writers, in nanoseconds since
     /// `created_at`.
     wait_start_nanos: AtomicU64,
@@ -84,7 +82,6 @@ impl DatabaseJournal {
         DatabaseJournal {
             db,
             sync_nanos: AtomicU64::new(0),
-            write_nanos: AtomicU64::new(0),
             wait_start_nanos: AtomicU64::new(0),
             created_at: Instant::now(),
         }
@@ -139,7 +136,6 @@ impl Journal for DatabaseJournal {
 
     fn write(&self, changes: &[AdmittedBatch]) -> Result<()> {
         self.catch_panic(|| {
-            let start = Instant::now();
             let written = self.db.write(changes);
 
             // The disk space was reserved only until the write, whatever its result.
@@ -147,9 +143,6 @@ impl Journal for DatabaseJournal {
                 .space
                 .release(changes.iter().map(|write| write.disk_bytes).sum());
 
-            let nanos = nanos_since(start);
-            let nanos_per_request = nanos / changes.len().max(1) as u64;
-            update_average(&self.write_nanos, nanos_per_request);
             if written.is_ok() {
                 metrics::wrote(changes.iter().map(|write| write.batch.bytes().len()));
             }
@@ -170,13 +163,6 @@ impl Journal for DatabaseJournal {
     /// Returns the error with which a poisoned store refuses writes.
     fn refusal(&self) -> Error {
         self.db.wal.poisoned()
-    }
-
-    /// Estimates from the moving averages whether writing `requests` requests takes longer than a
-    /// sync.
-    fn outlasts_sync(&self, requests: usize) -> bool {
-        let write = self.write_nanos.load(Ordering::Relaxed);
-        write.saturating_mul(requests as u64) > self.sync_nanos.load(Ordering::Relaxed)
     }
 
     /// Yields the CPU once, and returns how the committer goes on waiting for further writes. The
@@ -212,8 +198,6 @@ pub(crate) struct GroupCommit {
     fsync: FsyncPolicy,
     /// The thread of [`CommitQueue::run_committer`].
     committer: Option<thread::JoinHandle<()>>,
-    /// The thread of [`CommitQueue::run_overlap`].
-    overlap: Option<thread::JoinHandle<()>>,
     ticker: Option<Ticker>,
 }
 
@@ -226,7 +210,6 @@ impl GroupCommit {
         };
         let queue = Arc::new(CommitQueue::new(DatabaseJournal::new(db), limits));
         let committer_queue = Arc::clone(&queue);
-        let overlap_queue = Arc::clone(&queue);
 
         // Create the value before its threads. If a thread then fails to start, the drop of the
         // value ends the threads that are already running.
@@ -234,13 +217,9 @@ impl GroupCommit {
             queue,
             fsync: options.fsync,
             committer: None,
-            overlap: None,
             ticker: None,
         };
 
-        commits.overlap = Some(spawn("raft-rocks-write", move || {
-            overlap_queue.run_overlap()
-        })?);
         commits.committer = Some(spawn("raft-rocks-commit", move || {
             if let Err(e) = committer_queue.run_committer() {
                 log::error!("the sync at close failed: {e}");
@@ -379,8 +358,9 @@ impl Drop for GroupCommit {
         self.queue.close();
 
         // `join` skips the calling thread, so the committer does not wait for itself.
-        let threads = [self.overlap.take(), self.committer.take()];
-        threads.into_iter().flatten().for_each(join);
+        if let Some(committer) = self.committer.take() {
+            join(committer);
+        }
     }
 }
 
@@ -633,10 +613,6 @@ mod tests {
 
         fn refusal(&self) -> Infallible {
             unreachable!("nothing fails")
-        }
-
-        fn outlasts_sync(&self, _: usize) -> bool {
-            false
         }
 
         fn pause(&self, _: u32) -> Wait {

@@ -113,12 +113,6 @@ impl Journal for Arc<Memory> {
         Failure::Refusal
     }
 
-    /// Always enables the overlap thread, so that either it or the committer may write the requests
-    /// that arrive during a sync.
-    fn outlasts_sync(&self, _requests: usize) -> bool {
-        true
-    }
-
     fn pause(&self, round: u32) -> queue::Wait {
         thread::yield_now();
         match round {
@@ -243,7 +237,7 @@ fn check_written(memory: &Memory, answers: &Answers, ticket: u64, written: bool)
     }
 }
 
-/// Runs `scripts` on a thread each, next to the two threads of the store. The operation with the
+/// Runs `scripts` on a thread each, next to the committer. The operation with the
 /// number `fails_at` fails; 0 for none.
 fn run(scripts: &Scripts, fails_at: usize) {
     let memory = Arc::new(Memory {
@@ -266,10 +260,6 @@ fn run(scripts: &Scripts, fails_at: usize) {
         tickets: sync::Mutex::new(Vec::new()),
     });
 
-    let overlap = thread::spawn({
-        let queue = Arc::clone(&queue);
-        move || queue.run_overlap()
-    });
     let committer = thread::spawn({
         let queue = Arc::clone(&queue);
         move || queue.run_committer()
@@ -291,7 +281,6 @@ fn run(scripts: &Scripts, fails_at: usize) {
 
     submitters.into_iter().for_each(|t| t.join().unwrap());
     queue.close();
-    overlap.join().unwrap();
     let closed = committer.join().unwrap();
 
     check_end(scripts, &memory, &answers, closed);

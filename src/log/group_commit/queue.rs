@@ -18,7 +18,6 @@
 //! - The committer, a thread of the store, takes both roles in turn and acknowledges. Callers that
 //!   submit again after an acknowledgement therefore share the next batch, instead of splitting
 //!   into two groups that wait for each other's syncs.
-//! - The overlap thread writes during a sync, if writing the queue takes longer than the sync.
 //! - A blocking caller takes both roles itself if the queue is idle, which saves a thread switch.
 //!   This is an *inline* commit.
 //! - A caller that needs its write written but not synced takes the writing role whenever it is
@@ -73,9 +72,6 @@ pub(crate) trait Journal {
 
     /// Returns the error of every request after the first failure.
     fn refusal(&self) -> Self::Error;
-
-    /// Returns whether writing `requests` requests takes longer than a sync.
-    fn outlasts_sync(&self, requests: usize) -> bool;
 
     /// Yields to other threads for a moment while the committer waits for more requests, and
     /// returns how the wait goes on. `round` counts the pauses of this wait from 0.
@@ -173,8 +169,6 @@ pub(crate) struct CommitQueue<J: Journal> {
     committer_wakeup: Condvar,
     /// Wakes the committer in [`CommitQueue::wait_for_writers`].
     writers_arrived: Condvar,
-    /// Wakes the overlap thread.
-    overlap_wakeup: Condvar,
     /// Wakes the callers in [`CommitQueue::wait_written`], mainly when a write has ended.
     write_ended: Condvar,
     /// Wakes the callers in [`CommitQueue::reserve`].
@@ -415,7 +409,6 @@ impl<J: Journal> CommitQueue<J> {
             state: Mutex::new(QueueState::new()),
             committer_wakeup: Condvar::new(),
             writers_arrived: Condvar::new(),
-            overlap_wakeup: Condvar::new(),
             write_ended: Condvar::new(),
             capacity_returned: Condvar::new(),
             submitted: AtomicU64::new(0),
@@ -610,15 +603,13 @@ impl<J: Journal> CommitQueue<J> {
         ticket
     }
 
-    /// Tells the committer and the overlap thread to end. The committer first completes every
-    /// accepted request.
+    /// Tells the committer to end. It first completes every accepted request.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
 
         // The remaining requests need their syncs, even if a test holds them.
         state.sync_ticket_max = u64::MAX;
-        self.overlap_wakeup.notify_all();
         self.committer_wakeup.notify_all();
     }
 
@@ -672,18 +663,6 @@ impl<J: Journal> CommitQueue<J> {
         self.journal.sync()
     }
 
-    /// Runs the thread that writes during syncs, until the queue is closed.
-    pub(crate) fn run_overlap(&self) {
-        let mut state = self.state.lock();
-        while !state.closed {
-            if self.should_overlap(&state) {
-                state = self.write_queued(state);
-            } else {
-                self.overlap_wakeup.wait(&mut state);
-            }
-        }
-    }
-
     /// Returns whether the committer may write the queued requests now.
     ///
     /// It does not write during a sync. Once `merge_bytes_max` bytes are unsynced and a request
@@ -707,11 +686,6 @@ impl<J: Journal> CommitQueue<J> {
     /// Returns whether the committer could write or sync now.
     fn has_work(&self, state: &QueueState<J>) -> bool {
         self.may_write(state) || self.may_sync(state)
-    }
-
-    /// Returns whether the overlap thread should write the queued requests during the running sync.
-    fn should_overlap(&self, state: &QueueState<J>) -> bool {
-        state.syncing && state.can_write() && self.journal.outlasts_sync(state.queued.len())
     }
 
     /// Returns whether the committer should delay its work, because the callers of the last
@@ -787,18 +761,13 @@ impl<J: Journal> CommitQueue<J> {
             .admits(place, state.backlog.bytes, self.limits.bytes_max)
     }
 
-    /// Wakes the committer and the overlap thread, each only if it may have work, because a wake-up
-    /// costs more than a write.
+    /// Wakes the committer only if it may have work, because a wake-up costs more than a write.
     fn wake(&self, state: &QueueState<J>) {
         let has_requests_to_complete =
             !state.unacknowledged.is_empty() || (state.failed && !state.writing);
         let has_requests_to_write = state.can_write() && !state.syncing;
         if has_requests_to_complete || has_requests_to_write || state.closed {
             self.committer_wakeup.notify_one();
-        }
-
-        if self.should_overlap(state) {
-            self.overlap_wakeup.notify_one();
         }
     }
 
