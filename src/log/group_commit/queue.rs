@@ -150,13 +150,6 @@ pub(crate) struct CommitStats {
     pub stalls: u64,
 }
 
-/// The most empty lists that are kept for reuse: one each for the batches that are being written,
-/// synced and acknowledged.
-const SPARE_LISTS_MAX: usize = 3;
-
-/// The largest capacity, in requests, of a list that is kept for reuse.
-const SPARE_CAPACITY_MAX: usize = 1024;
-
 /// With this many queued requests the committer writes without waiting for the remaining callers.
 const WRITES_AT_ONCE_MIN: usize = 16;
 
@@ -187,9 +180,6 @@ struct QueueState<J: Journal> {
     queued: VecDeque<AcceptedRequest<J>>,
     /// The requests that are written but not yet acknowledged, in the order of tickets.
     unacknowledged: VecDeque<AcceptedRequest<J>>,
-    /// Empty lists whose allocations are reused: growing a new one for each batch costs more than
-    /// filling it.
-    spare_lists: Vec<VecDeque<AcceptedRequest<J>>>,
     queued_bytes: usize,
     /// The bytes of the queued requests that were written since the committer's last sync began.
     unsynced_bytes: usize,
@@ -244,7 +234,6 @@ impl<J: Journal> QueueState<J> {
         QueueState {
             queued: VecDeque::new(),
             unacknowledged: VecDeque::new(),
-            spare_lists: Vec::new(),
             queued_bytes: 0,
             unsynced_bytes: 0,
             pauses: 0,
@@ -283,15 +272,12 @@ impl<J: Journal> QueueState<J> {
     /// Takes the oldest queued requests up to a total of `bytes_max`. The first request is taken
     /// even if it is larger.
     fn take_batch(&mut self, bytes_max: usize) -> VecDeque<AcceptedRequest<J>> {
-        let mut batch = self.spare_lists.pop().unwrap_or_default();
-
-        // If all requests fit, swap the lists instead of moving each request.
         if self.queued_bytes <= bytes_max {
             self.queued_bytes = 0;
-            std::mem::swap(&mut batch, &mut self.queued);
-            return batch;
+            return std::mem::take(&mut self.queued);
         }
 
+        let mut batch = VecDeque::new();
         let mut bytes = 0;
         while let Some(next) = self.queued.front() {
             bytes += next.request.size.bytes;
@@ -336,10 +322,7 @@ impl<J: Journal> QueueState<J> {
         match self.unacknowledged.iter().position(awaits_sync) {
             Some(0) => VecDeque::new(),
             Some(count) => self.unacknowledged.drain(..count).collect(),
-            None => {
-                let empty = self.spare_lists.pop().unwrap_or_default();
-                std::mem::replace(&mut self.unacknowledged, empty)
-            }
+            None => std::mem::take(&mut self.unacknowledged),
         }
     }
 
@@ -382,13 +365,6 @@ impl<J: Journal> QueueState<J> {
             }
         }
         callers + pipelines.len()
-    }
-
-    /// Keeps an emptied list for reuse, unless its allocation is large.
-    fn recycle(&mut self, list: VecDeque<AcceptedRequest<J>>) {
-        if self.spare_lists.len() < SPARE_LISTS_MAX && list.capacity() <= SPARE_CAPACITY_MAX {
-            self.spare_lists.push(list);
-        }
     }
 
     /// Returns whether a written request needs a sync, and the syncing role is free. Returns false
@@ -865,7 +841,6 @@ impl<J: Journal> CommitQueue<J> {
         }
 
         state.unacknowledged.append(&mut batch);
-        state.recycle(batch);
         self.wake(&state);
         state
     }
@@ -946,7 +921,7 @@ impl<J: Journal> CommitQueue<J> {
     fn acknowledge<'a>(
         &'a self,
         mut state: MutexGuard<'a, QueueState<J>>,
-        mut completed: VecDeque<AcceptedRequest<J>>,
+        completed: VecDeque<AcceptedRequest<J>>,
     ) -> MutexGuard<'a, QueueState<J>> {
         let failed = state.failed;
         state.acknowledging = true;
@@ -966,7 +941,7 @@ impl<J: Journal> CommitQueue<J> {
         self.capacity_returned.notify_all();
         drop(state);
 
-        for accepted in completed.drain(..) {
+        for accepted in completed {
             let result = match accepted.cause {
                 Some(cause) => Err(*cause),
                 None if failed => Err(self.journal.refusal()),
@@ -977,7 +952,6 @@ impl<J: Journal> CommitQueue<J> {
 
         let mut state = self.state.lock();
         state.acknowledging = false;
-        state.recycle(completed);
         state
     }
 }
