@@ -10,7 +10,11 @@
 //! callback. A write or sync that fails poisons the store.
 
 mod completion;
-pub(crate) mod queue;
+mod gathering;
+mod journal;
+mod queue;
+mod request;
+mod state;
 mod waiters;
 
 use std::mem::ManuallyDrop;
@@ -28,7 +32,10 @@ use crate::metrics;
 use crate::rocks::db::Db;
 use crate::rocks::space::rule::BulkWrite;
 use crate::thread::{join, spawn};
-use queue::{Backlog, CommitQueue, CommitStats, Journal, Limits, OnDone, Request, Wait};
+use journal::{Backlog, Journal, Wait};
+use queue::{CommitQueue, Limits};
+use request::{Caller, OnDone, Request};
+use state::CommitStats;
 use waiters::Size;
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
@@ -403,10 +410,10 @@ impl Reserved<'_> {
             }),
             size: reserved.size,
             sync: reserved.commits.needs_sync(sync),
-            caller_writes: reserved.submission == Submission::CallerWrites,
-            pipeline: match reserved.submission {
-                Submission::Pipelined { group } => Some(group),
-                _ => None,
+            caller: match reserved.submission {
+                Submission::Bounded | Submission::Unchecked => Caller::Waits,
+                Submission::Pipelined { group } => Caller::Pipelines(group),
+                Submission::CallerWrites => Caller::Writes,
             },
         }
     }
@@ -495,8 +502,7 @@ fn barrier(queue: &CommitQueue<DatabaseJournal>, sync: bool) -> Result<()> {
         changes: None,
         size,
         sync,
-        caller_writes: false,
-        pipeline: None,
+        caller: Caller::Waits,
     };
     queue.commit(request).map(drop)
 }
@@ -630,8 +636,7 @@ mod tests {
                 is_bounded: true,
             },
             sync: false,
-            caller_writes: false,
-            pipeline: None,
+            caller: Caller::Waits,
         }
     }
 
@@ -654,7 +659,7 @@ mod tests {
         let queue = Arc::clone(queue);
         thread::spawn(move || {
             let request = Request {
-                caller_writes: true,
+                caller: Caller::Writes,
                 ..request(changes)
             };
             let ticket = enqueue(&queue, request, Box::new(drop));

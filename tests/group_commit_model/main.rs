@@ -15,9 +15,17 @@
 
 #[path = "../../src/log/group_commit/completion.rs"]
 mod completion;
+#[path = "../../src/log/group_commit/gathering.rs"]
+mod gathering;
+#[path = "../../src/log/group_commit/journal.rs"]
+mod journal;
 #[allow(dead_code, reason = "the crate uses all of it")]
 #[path = "../../src/log/group_commit/queue.rs"]
 mod queue;
+#[path = "../../src/log/group_commit/request.rs"]
+mod request;
+#[path = "../../src/log/group_commit/state.rs"]
+mod state;
 mod sync;
 #[path = "../../src/log/group_commit/waiters.rs"]
 mod waiters;
@@ -25,8 +33,10 @@ mod waiters;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use queue::{CommitQueue, Journal, Limits, Request};
+use journal::{Backlog, Journal, Wait};
+use queue::{CommitQueue, Limits};
 use raft_rocks_testkit::environment::var;
+use request::{Caller, Request};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
 use waiters::Size;
@@ -113,18 +123,18 @@ impl Journal for Arc<Memory> {
         Failure::Refusal
     }
 
-    fn pause(&self, round: u32) -> queue::Wait {
+    fn pause(&self, round: u32) -> Wait {
         thread::yield_now();
         match round {
-            0 => queue::Wait::Spin,
-            1 => queue::Wait::Sleep(std::time::Duration::MAX),
-            _ => queue::Wait::End,
+            0 => Wait::Spin,
+            1 => Wait::Sleep(std::time::Duration::MAX),
+            _ => Wait::End,
         }
     }
 
     /// Checks the queue's capacity. Only a single oversized write and the unbounded writes may
     /// exceed it.
-    fn backlog_is(&self, backlog: queue::Backlog) {
+    fn backlog_is(&self, backlog: Backlog) {
         let mut bounded = BYTES_MAX;
         let mut unbounded = 0;
         for write in self.scripts.iter().flatten() {
@@ -286,7 +296,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
     check_end(scripts, &memory, &answers, closed);
     assert_eq!(
         queue.backlog(),
-        queue::Backlog::default(),
+        Backlog::default(),
         "the queue is not empty"
     );
 }
@@ -306,8 +316,11 @@ fn play(
             is_bounded: !matches!(write.way, Way::Unbounded),
         },
         sync: write.sync,
-        caller_writes: matches!(write.way, Way::SubmitAndWait),
-        pipeline: matches!(write.way, Way::Unbounded).then_some(0),
+        caller: match write.way {
+            Way::SubmitAndWait => Caller::Writes,
+            Way::Unbounded => Caller::Pipelines(0),
+            _ => Caller::Waits,
+        },
     };
     let size = request.size;
     let answered = {

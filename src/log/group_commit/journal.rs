@@ -1,0 +1,51 @@
+//! The queue's view of the database, and of the clock.
+
+use std::time::Duration;
+
+/// The destination of a queue's writes: the database, or a model of it in tests.
+pub(crate) trait Journal {
+    /// The changes of one write.
+    type Changes;
+    /// The cause of a failed write or sync.
+    type Error;
+
+    /// Writes all of `changes` in order and atomically.
+    fn write(&self, changes: &[Self::Changes]) -> Result<(), Self::Error>;
+
+    /// Makes everything written before the call durable.
+    fn sync(&self) -> Result<(), Self::Error>;
+
+    /// Returns the error of every request after the first failure.
+    fn refusal(&self) -> Self::Error;
+
+    /// Yields to other threads for a moment while the committer waits for more requests, and
+    /// returns how the wait goes on. `round` counts the pauses of this wait from 0.
+    fn pause(&self, round: u32) -> Wait;
+
+    /// Reports the backlog after each change of it, in order.
+    fn backlog_is(&self, _backlog: Backlog) {}
+
+    /// Reports that a caller has to wait for capacity.
+    fn stalled(&self) {}
+}
+
+/// The next step of the committer's wait for more requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// The committer looks for the requests again, because they may arrive sooner than a sleeping
+    /// thread wakes up.
+    Spin,
+    /// The committer sleeps until the requests have arrived, but at most for this time.
+    Sleep(Duration),
+    /// Waiting any longer would cost more than it saves.
+    End,
+}
+
+/// The writes that wait in the queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    /// Writes accepted and not yet acknowledged.
+    pub writes: usize,
+    /// The bytes they hold.
+    pub bytes: usize,
+}
