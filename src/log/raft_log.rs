@@ -38,9 +38,11 @@
 pub(crate) mod corruption;
 mod events;
 pub(crate) mod multi_group;
+mod pending;
+mod persisted;
 mod read;
+mod snapshots;
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -49,15 +51,15 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use raft::eraftpb::{self, SnapshotMetadata};
 
+use self::pending::{NO_CHANGED_INDEX, PendingWrites};
+use self::persisted::{PersistedTracker, UnsyncedWrite};
 use crate::config::{StoreOptions, VerifyOnOpen};
 use crate::error::{Error, Reason, Result};
-use crate::files::snapshot::reader::{SnapshotReader, read_all};
-use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
-use crate::files::snapshot::{SnapshotDir, SnapshotId};
+use crate::files::snapshot::SnapshotDir;
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::extension::{self, ExtensionKeys};
-use crate::log::batch::{self, Effect, EncodedWrite, IncomingSnapshot, Replacement, Sync, Write};
+use crate::log::batch::{self, Effect, EncodedWrite, Replacement, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{ByteRanges, Chunk, EntryCache};
 use crate::log::group_commit::{Committed, GroupCommit, Reserved, Submission};
@@ -65,7 +67,6 @@ use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
-use crate::rocks::space::rule::BulkWrite;
 
 /// The log and the states of one group.
 pub(crate) struct RaftLog {
@@ -96,6 +97,12 @@ struct KnownCorruption {
     findings: u64,
 }
 
+/// A submitted write, and the way by which its result arrives.
+struct AwaitedWrite {
+    ticket: u64,
+    result: mpsc::Receiver<Result<()>>,
+}
+
 /// The fields of a [`RaftLog`] that the acknowledgements of submitted writes use as well.
 struct SharedLog {
     memory: RwLock<LogMemory>,
@@ -114,85 +121,6 @@ struct LogMemory {
     cache: EntryCache,
     persisted: PersistedTracker,
     pending: PendingWrites,
-}
-
-/// An index beyond every log. As a first changed index, it means that no entry is changed.
-const NO_CHANGED_INDEX: u64 = u64::MAX;
-
-/// The submitted writes of a group that are not acknowledged yet.
-///
-/// The writes are numbered from 1 within the group, and are acknowledged in that order.
-#[derive(Default)]
-struct PendingWrites {
-    /// The files to delete at later acknowledgements, in the order of their writes.
-    replaced_files: VecDeque<ReplacedFile>,
-    /// The first changed index of each pending write, oldest first. Only the minimum is needed, so
-    /// a new write removes the items with the same or a higher index: it stays pending longer than
-    /// their writes. The indexes therefore increase, and the first item is the minimum.
-    log_changes: VecDeque<LogChange>,
-    /// The number of the last submitted write.
-    submitted: u64,
-    /// The number of the last acknowledged write.
-    acknowledged: u64,
-}
-
-/// A snapshot file that must stay on the disk until the write that replaces it is acknowledged.
-struct ReplacedFile {
-    write_number: u64,
-    file: SnapshotFile,
-}
-
-/// The first index that a pending write changes.
-struct LogChange {
-    write_number: u64,
-    first_index: u64,
-}
-
-impl PendingWrites {
-    /// Returns the first index whose entry may not be in RocksDB yet, or [`NO_CHANGED_INDEX`]. The
-    /// cache must keep the entries from this index on.
-    fn pinned_from(&self) -> u64 {
-        match self.log_changes.front() {
-            Some(change) => change.first_index,
-            None => NO_CHANGED_INDEX,
-        }
-    }
-
-    /// Adds a write that changes the log from index `changed_from` on, and returns its number.
-    #[inline]
-    fn push(&mut self, changed_from: u64) -> u64 {
-        // The new write pins the entries of these earlier writes too, and for longer.
-        while let Some(newest) = self.log_changes.back()
-            && newest.first_index >= changed_from
-        {
-            self.log_changes.pop_back();
-        }
-
-        self.submitted += 1;
-        self.log_changes.push_back(LogChange {
-            write_number: self.submitted,
-            first_index: changed_from,
-        });
-        self.submitted
-    }
-
-    /// Counts the oldest pending write as acknowledged. If that write has replaced a snapshot file,
-    /// returns the file, which can now be deleted.
-    #[inline]
-    fn pop(&mut self) -> Option<SnapshotFile> {
-        self.acknowledged += 1;
-
-        if let Some(oldest) = self.log_changes.front()
-            && oldest.write_number == self.acknowledged
-        {
-            self.log_changes.pop_front();
-        }
-
-        if self.replaced_files.front()?.write_number != self.acknowledged {
-            return None;
-        }
-        self.replaced_files.pop_front().map(|oldest| oldest.file)
-    }
 }
 
 impl LogMemory {
@@ -251,73 +179,6 @@ fn acknowledge(shared: &SharedLog) {
 
     if let Some(file) = replaced_file {
         shared.snapshots.discard(&file);
-    }
-}
-
-/// Tracks the index up to which the log is durable.
-///
-/// Only two unsynced writes are tracked. The newest one is not enough: under constant writes no
-/// sync would ever cover it, and the index would stand still. So an older write is kept until a
-/// sync covers it, and `floor` then moves up to the last index of that write.
-#[derive(Clone, Copy, Debug, Default)]
-struct PersistedTracker {
-    /// An index up to which the log is certainly durable.
-    floor: u64,
-    /// The write that stays tracked until a sync covers it. It can be the same write as `newest`.
-    older: Option<UnsyncedWrite>,
-    /// The last write of the group, or `None` if that write was durable when it was published.
-    newest: Option<UnsyncedWrite>,
-}
-
-/// A write that may not be durable yet, and the last index that is durable once a sync covers it.
-#[derive(Clone, Copy, Debug)]
-struct UnsyncedWrite {
-    ticket: u64,
-    last: u64,
-}
-
-impl PersistedTracker {
-    /// Returns the last durable index of a log that ends at `last`, given that the writes up to
-    /// `durable_ticket` are synced.
-    fn index(&self, last: u64, durable_ticket: u64) -> u64 {
-        let is_synced = |write: &UnsyncedWrite| write.ticket <= durable_ticket;
-        if self.newest.as_ref().is_none_or(is_synced) {
-            return last;
-        }
-
-        match &self.older {
-            Some(older) if is_synced(older) => older.last,
-            _ => self.floor,
-        }
-    }
-
-    /// Returns the tracker after `newest`, an unsynced write to a log that ended at `old_last`.
-    ///
-    /// The write has replaced any entries after `unchanged_up_to`, so syncs of earlier writes no
-    /// longer count beyond that index.
-    fn after_write(
-        &self,
-        old_last: u64,
-        unchanged_up_to: u64,
-        newest: UnsyncedWrite,
-        durable_ticket: u64,
-    ) -> PersistedTracker {
-        let is_unsynced = |write: &UnsyncedWrite| write.ticket > durable_ticket;
-        let tracked_writes = [self.older, self.newest];
-        let oldest_unsynced = tracked_writes.into_iter().flatten().find(is_unsynced);
-        let older = match oldest_unsynced {
-            Some(write) => UnsyncedWrite {
-                last: write.last.min(unchanged_up_to),
-                ..write
-            },
-            None => newest,
-        };
-
-        PersistedTracker {
-            floor: self.index(old_last, durable_ticket).min(unchanged_up_to),
-            older: Some(older),
-            newest: Some(newest),
-        }
     }
 }
 
@@ -417,10 +278,8 @@ impl RaftLog {
         // only after its sync, so `memory` does not show it yet.
         let writer = self.writer.lock();
         let memory = self.shared.memory.read();
-        let durable_ticket = self.commits.durable();
-        let is_acknowledged = memory.pending.submitted == memory.pending.acknowledged;
-        let newest_write = memory.persisted.newest;
-        let is_synced = newest_write.is_none_or(|write| write.ticket <= durable_ticket);
+        let is_acknowledged = memory.pending.is_empty();
+        let is_synced = memory.persisted.is_durable(self.commits.durable());
         drop((memory, writer));
 
         if !is_acknowledged || !is_synced {
@@ -504,17 +363,16 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn submit_and_wait(&self, write: Write<'_>) -> Result<()> {
+        // Leave a synced write to the committer, which gathers concurrent callers for a sync.
         if write.must_sync {
-            // Leave the write to the committer. After acknowledging such a write, the committer
-            // waits briefly for the caller's next one, so that concurrent callers share a sync.
-            let (_, wait_for_result) = self.enqueue_awaited(write, Submission::Bounded)?;
-            return wait_for_result();
+            let awaited = self.enqueue_awaited(write, Submission::Bounded)?;
+            return self.wait_for_result(awaited);
         }
 
-        // Write on this thread if possible. If that fails, `wait_for_result` returns the error.
-        let (ticket, wait_for_result) = self.enqueue_awaited(write, Submission::CallerWrites)?;
-        self.commits.wait_written(ticket);
-        wait_for_result()
+        // Write on this thread if possible. If that fails, the result has the error.
+        let awaited = self.enqueue_awaited(write, Submission::CallerWrites)?;
+        self.commits.wait_written(awaited.ticket);
+        self.wait_for_result(awaited)
     }
 
     /// Publishes one write in memory, and waits until it and all earlier ones are in the WAL,
@@ -523,34 +381,32 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
-        let (ticket, wait_for_result) = self.enqueue_awaited(write, Submission::CallerWrites)?;
-        if self.commits.wait_written(ticket) {
+        let awaited = self.enqueue_awaited(write, Submission::CallerWrites)?;
+        if self.commits.wait_written(awaited.ticket) {
             return Ok(());
         }
 
-        // The store has failed, and the callback of the write gets the error.
-        wait_for_result()
+        // The store has failed, and the result has the error.
+        self.wait_for_result(awaited)
     }
 
-    /// Enqueues one write. Returns its ticket, and a function that waits for its acknowledgement.
-    fn enqueue_awaited(
-        &self,
-        write: Write<'_>,
-        submission: Submission,
-    ) -> Result<(u64, impl FnOnce() -> Result<()>)> {
+    /// Enqueues one write whose caller may wait for its result.
+    fn enqueue_awaited(&self, write: Write<'_>, submission: Submission) -> Result<AwaitedWrite> {
         // The channel is bounded because an unbounded one would allocate capacity for 31 results.
         // A failed send is ignored: it means that the caller does not wait for the result.
-        let (sender, receiver) = mpsc::sync_channel(1);
+        let (sender, result) = mpsc::sync_channel(1);
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
+        Ok(AwaitedWrite { ticket, result })
+    }
 
-        let wait_for_result = move || {
-            // This caller blocks, so its sync must run even if a test holds the syncs.
-            self.commits.allow_syncs_through(ticket);
-            receiver
-                .recv()
-                .unwrap_or_else(|_| Err(self.db.wal.poisoned()))
-        };
-        Ok((ticket, wait_for_result))
+    fn wait_for_result(&self, awaited: AwaitedWrite) -> Result<()> {
+        // This caller blocks, so its sync must run even if a test holds the syncs.
+        self.commits.allow_syncs_through(awaited.ticket);
+
+        match awaited.result.recv() {
+            Ok(result) => result,
+            Err(_) => Err(self.db.wal.poisoned()),
+        }
     }
 
     /// Reserves disk space and queue capacity, locks the group and encodes a write. The snapshot
@@ -638,8 +494,7 @@ impl RaftLog {
             durable: false,
         };
         if let Some(file) = self.publish(memory, encoded, not_yet_durable) {
-            let replaced_file = ReplacedFile { write_number, file };
-            memory.pending.replaced_files.push_back(replaced_file);
+            memory.pending.keep_file(write_number, file);
         }
     }
 
@@ -722,24 +577,6 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Creates a snapshot file for this group, and returns the writer for its data. The file
-    /// becomes the snapshot of the group only when a later write stores its record.
-    pub(crate) fn stage_snapshot(
-        &self,
-        index: u64,
-        term: u64,
-        conf_state: record::ConfState,
-    ) -> Result<SnapshotWriter> {
-        self.check_writable()?;
-
-        let id = SnapshotId {
-            group: self.group,
-            index,
-            term,
-        };
-        SnapshotWriter::create(&self.shared.snapshots, id, conf_state)
-    }
-
     /// Warns if the applied index moves past a configuration change while `conf_state` still equals
     /// the stored configuration. The caller has then probably passed outdated members.
     ///
@@ -759,102 +596,6 @@ impl RaftLog {
                  will count votes wrongly; pass the result of apply_conf_change, not conf_state()",
                 self.group
             );
-        }
-    }
-
-    /// Refuses a snapshot file that was written for another store or group.
-    pub(crate) fn check_staged(&self, staged: &StagedSnapshot) -> Result<()> {
-        staged.check_owner(&self.shared.snapshots, self.group)
-    }
-
-    /// Prepares the data of a snapshot for a write. Small data is copied into the record of the
-    /// snapshot. Larger data is written to a file, which is durable when the method returns.
-    pub(crate) fn stage_incoming(
-        &self,
-        metadata: &SnapshotMetadata,
-        data: &[u8],
-    ) -> Result<IncomingSnapshot> {
-        if data.len() <= self.snapshot_inline_bytes_max {
-            return Ok(IncomingSnapshot::inline(metadata, data));
-        }
-
-        self.db.wal.check_poison()?;
-        self.db
-            .space
-            .wait_until_fits(BulkWrite::Snapshot, data.len() as u64)
-            .map_err(|error| events::write_refused(self.group, error))?;
-
-        let conf_state = metadata.get_conf_state().into();
-        let mut writer = self.stage_snapshot(metadata.index, metadata.term, conf_state)?;
-        writer.add(data)?;
-        Ok(IncomingSnapshot::staged(writer.finish()?))
-    }
-
-    /// Returns the record of the stored snapshot.
-    pub(crate) fn snapshot_record(&self) -> Option<Arc<SnapshotRecord>> {
-        self.state(|state| state.snapshot.clone())
-    }
-
-    /// Returns a reader of the stored snapshot, or `None` if there is no snapshot. Corruption that
-    /// the open or the reader finds is recorded for the group.
-    pub(crate) fn open_snapshot(self: &Arc<Self>) -> Result<Option<SnapshotReader>> {
-        let open = |record: &Arc<SnapshotRecord>| {
-            let reader = SnapshotReader::open(&self.shared.snapshots, self.group, record)?;
-
-            // An error of the reader counts as corruption of the group only while the group still
-            // stores this snapshot.
-            let log = Arc::downgrade(self);
-            let record = Arc::clone(record);
-            Ok(reader.observed(move |error| {
-                if let Some(log) = log.upgrade()
-                    && log.stores_snapshot(&record)
-                {
-                    log.record_read_error(error);
-                }
-            }))
-        };
-
-        self.with_snapshot(open)
-            .inspect_err(|e| self.record_read_error(e))
-    }
-
-    /// Returns whether the group still exists, and `record` is still its snapshot.
-    fn stores_snapshot(&self, record: &Arc<SnapshotRecord>) -> bool {
-        self.check_alive().is_ok() && self.snapshot_record().as_ref() == Some(record)
-    }
-
-    /// Returns the record and all data of the stored snapshot.
-    pub(crate) fn read_snapshot(&self) -> Result<Option<(Arc<SnapshotRecord>, Vec<u8>)>> {
-        self.with_snapshot(|record| {
-            let data = read_all(&self.shared.snapshots, self.group, record)?;
-            Ok((Arc::clone(record), data))
-        })
-        .inspect_err(|e| self.record_read_error(e))
-    }
-
-    /// Calls `read` with the stored snapshot, or returns `None` if there is none. If the read fails
-    /// because a newer snapshot has replaced the file meanwhile, it is retried with the newer one.
-    fn with_snapshot<R>(
-        &self,
-        mut read: impl FnMut(&Arc<SnapshotRecord>) -> Result<R>,
-    ) -> Result<Option<R>> {
-        loop {
-            self.check_alive()?;
-            let Some(record) = self.snapshot_record() else {
-                return Ok(None);
-            };
-
-            match read(&record) {
-                Ok(value) => return Ok(Some(value)),
-                Err(e) if self.snapshot_record().as_ref() == Some(&record) => {
-                    // The destruction of a group deletes the file but leaves the record in memory.
-                    // Report the destruction then, and not the missing file.
-                    self.check_alive()?;
-                    return Err(e);
-                }
-                // The snapshot was replaced during the read, so try the new one.
-                Err(_) => {}
-            }
         }
     }
 }

@@ -1,0 +1,94 @@
+//! The entries and files that a group has to keep for its unacknowledged writes.
+
+use std::collections::VecDeque;
+
+use crate::format::record::SnapshotFile;
+
+/// An index beyond every log. As a first changed index, it means that no entry is changed.
+pub(super) const NO_CHANGED_INDEX: u64 = u64::MAX;
+
+/// The submitted writes of a group that are not acknowledged yet.
+///
+/// The writes are numbered from 1 within the group, and are acknowledged in that order.
+#[derive(Default)]
+pub(super) struct PendingWrites {
+    /// The files to delete at later acknowledgements, in the order of their writes.
+    replaced_files: VecDeque<ReplacedFile>,
+    /// The first changed index of each pending write, oldest first. Only the minimum is needed, so
+    /// a new write removes the items with the same or a higher index: it stays pending longer than
+    /// their writes. The indexes therefore increase, and the first item is the minimum.
+    log_changes: VecDeque<LogChange>,
+    /// The number of the last submitted write.
+    submitted: u64,
+    /// The number of the last acknowledged write.
+    acknowledged: u64,
+}
+
+/// A snapshot file that must stay on the disk until the write that replaces it is acknowledged.
+struct ReplacedFile {
+    write_number: u64,
+    file: SnapshotFile,
+}
+
+/// The first index that a pending write changes.
+struct LogChange {
+    write_number: u64,
+    first_index: u64,
+}
+
+impl PendingWrites {
+    /// Returns the first index whose entry may not be in RocksDB yet, or [`NO_CHANGED_INDEX`]. The
+    /// cache must keep the entries from this index on.
+    pub(super) fn pinned_from(&self) -> u64 {
+        match self.log_changes.front() {
+            Some(change) => change.first_index,
+            None => NO_CHANGED_INDEX,
+        }
+    }
+
+    /// Adds a write that changes the log from index `changed_from` on, and returns its number.
+    #[inline]
+    pub(super) fn push(&mut self, changed_from: u64) -> u64 {
+        // The new write pins the entries of these earlier writes too, and for longer.
+        while let Some(newest) = self.log_changes.back()
+            && newest.first_index >= changed_from
+        {
+            self.log_changes.pop_back();
+        }
+
+        self.submitted += 1;
+        self.log_changes.push_back(LogChange {
+            write_number: self.submitted,
+            first_index: changed_from,
+        });
+        self.submitted
+    }
+
+    /// Keeps `file` on the disk until the write with this number, which replaces it, is acknowledged.
+    pub(super) fn keep_file(&mut self, write_number: u64, file: SnapshotFile) {
+        self.replaced_files
+            .push_back(ReplacedFile { write_number, file });
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.submitted == self.acknowledged
+    }
+
+    /// Counts the oldest pending write as acknowledged. If that write has replaced a snapshot file,
+    /// returns the file, which can now be deleted.
+    #[inline]
+    pub(super) fn pop(&mut self) -> Option<SnapshotFile> {
+        self.acknowledged += 1;
+
+        if let Some(oldest) = self.log_changes.front()
+            && oldest.write_number == self.acknowledged
+        {
+            self.log_changes.pop_front();
+        }
+
+        if self.replaced_files.front()?.write_number != self.acknowledged {
+            return None;
+        }
+        self.replaced_files.pop_front().map(|oldest| oldest.file)
+    }
+}
