@@ -41,6 +41,10 @@ pub struct CompareArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rounds: Option<u32>,
 
+    /// CPU time that a client of the scenarios `append_*` spends before each append, as on a Ready
+    #[arg(long, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=10_000))]
+    pub work_us: u64,
+
     /// Seed of payloads, order of turns and read positions
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,

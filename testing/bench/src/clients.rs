@@ -115,6 +115,7 @@ pub struct Client {
     source: Source,
     entries: Vec<Entry>,
     first_index: u64,
+    work: Duration,
 }
 
 impl Client {
@@ -125,6 +126,7 @@ impl Client {
             source: Source::new(noise.clone(), group),
             entries: Vec::new(),
             first_index: 1,
+            work: Duration::ZERO,
         }
     }
 
@@ -134,8 +136,27 @@ impl Client {
         self
     }
 
+    /// Spends `work` of CPU time before each append, which does not count in its latency.
+    pub fn with_work(mut self, work: Duration) -> Self {
+        self.work = work;
+        self
+    }
+
+    fn do_work(&self) {
+        if self.work.is_zero() {
+            return;
+        }
+
+        let start = Instant::now();
+        while start.elapsed() < self.work {
+            std::hint::spin_loop();
+        }
+    }
+
     /// Appends once and returns the latency.
     pub fn append(&mut self, contender: &dyn Contender, shape: Shape) -> Result<Duration> {
+        self.do_work();
+
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
         self.source
             .fill(&mut self.entries, shape.batch, shape.bytes);
@@ -147,6 +168,8 @@ impl Client {
 
     /// Returns the contents of the next append.
     pub fn next(&mut self, shape: Shape) -> Append {
+        self.do_work();
+
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
         let mut entries = Vec::with_capacity(shape.batch);
         self.source.fill(&mut entries, shape.batch, shape.bytes);

@@ -59,6 +59,9 @@ pub struct Settings {
     /// Duration of the search for the longest append.
     #[serde(serialize_with = "seconds")]
     pub stall: Duration,
+    /// The work of a client before each append.
+    #[serde(serialize_with = "seconds")]
+    pub work: Duration,
     /// Runs per contender under each steady load.
     pub steady_rounds: u32,
     /// Size of reused and preallocated files.
@@ -108,6 +111,7 @@ impl Settings {
             budget_entries: 1_000_000,
             budget_bytes: 128 << 20,
             stall: Duration::from_secs(60),
+            work: Duration::from_micros(args.work_us),
             steady_rounds: 5,
             file_bytes: 64 << 20,
         }

@@ -102,7 +102,7 @@ pub fn open(run: &Run, store: Store, dir: &Path, groups: u64) -> Result<Instance
     let dir = new_dir(dir)?;
     let contender = contenders::open(store, dir.path(), setup)?;
 
-    let client = |group| Client::new(group, &run.noise);
+    let client = |group| Client::new(group, &run.noise).with_work(settings.work);
     let mut clients: Vec<_> = (0..groups).map(client).collect();
     if let Some(client) = clients.first_mut() {
         warm_up(&*contender, client, store, settings.file_bytes)?;
