@@ -35,6 +35,9 @@ use crate::format::keys::{self, Meta};
 /// The length of a batch's header (sequence number and count of records), in bytes.
 pub(crate) const HEADER_LEN: usize = 12;
 
+/// A batch without records.
+const EMPTY_BATCH: &[u8] = &[0; HEADER_LEN];
+
 /// The bytes with which every put to one column family begins, up to the key length.
 ///
 /// The bytes are taken from a sample batch that RocksDB encoded, so that this module needs to know
@@ -428,8 +431,8 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
 pub(crate) struct BatchJoiner<'a> {
     /// The buffer for the result. It is empty as long as `uncopied` is set.
     bytes: &'a mut Vec<u8>,
-    /// The result so far, as long as it is an unchanged prefix of the first batch. `None` once the
-    /// result has been copied to `bytes`.
+    /// The result so far, as long as it needs no copy: at first [`EMPTY_BATCH`], and then an
+    /// unchanged prefix of the first batch. `None` once the result has been copied to `bytes`.
     uncopied: Option<&'a [u8]>,
     /// The number of records, including all those of the batch that is being added.
     count: u32,
@@ -454,7 +457,7 @@ impl<'a> BatchJoiner<'a> {
         bytes.clear();
         BatchJoiner {
             bytes,
-            uncopied: Some(&[0; HEADER_LEN]),
+            uncopied: Some(EMPTY_BATCH),
             count: 0,
             range_deletions: 0,
             deletes_entries: false,
@@ -504,15 +507,16 @@ impl<'a> BatchJoiner<'a> {
     }
 
     /// Adds the records up to the end of `change`, and sets the segment number in the keys of its
-    /// puts to `segment`. Calls `visit` with the length of the value of each of these puts.
+    /// puts to `segment`. Calls `on_value_len` for each of these puts.
     #[inline]
     pub(crate) fn add_through(
         &mut self,
         cursor: &mut BatchCursor<'a>,
         change: &EntryChange,
         segment: u64,
-        mut visit: impl FnMut(usize),
+        mut on_value_len: impl FnMut(usize),
     ) {
+        // From here on, the result ends with the puts of the change.
         self.advance(cursor, change.place.end);
         let (EntryOp::Append { key_end } | EntryOp::Put { key_end }) = change.op else {
             return;
@@ -523,17 +527,20 @@ impl<'a> BatchJoiner<'a> {
         let mut unread_puts = cursor.batch.get(change.place.clone()).unwrap_or_default();
         while let Some(put_key) = unread_puts.split_off(..usize::from(key_end)) {
             if keys::has_other_segment(put_key, change.group, segment) {
-                // The buffer ends with the same bytes as `unread_puts`, and the key to correct is
-                // directly before them.
-                let buffer = self.make_mut();
-                let key_end_in_buffer = buffer.len().saturating_sub(unread_puts.len());
-                let through_key = buffer.get_mut(..key_end_in_buffer).unwrap_or_default();
-                keys::set_segment(through_key, change.group, segment);
+                self.set_segment_of_key(unread_puts.len(), change.group, segment);
             }
 
             let value = take_field(&mut unread_puts).unwrap_or_default();
-            visit(value.len());
+            on_value_len(value.len());
         }
+    }
+
+    /// Corrects the key of an entry that ends `bytes_after_key` before the end of the result.
+    fn set_segment_of_key(&mut self, bytes_after_key: usize, group: u64, segment: u64) {
+        let buffer = self.make_mut();
+        let key_end = buffer.len().saturating_sub(bytes_after_key);
+        let through_key = buffer.get_mut(..key_end).unwrap_or_default();
+        keys::set_segment(through_key, group, segment);
     }
 
     /// Adds the remaining records of a source batch.

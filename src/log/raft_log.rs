@@ -97,6 +97,14 @@ struct KnownCorruption {
     findings: u64,
 }
 
+/// A valid write that is about to enter the queue.
+struct BegunWrite<'a> {
+    reserved: Reserved<'a>,
+    /// The lock of [`RaftLog::writer`], which has to last until the write is published.
+    group_lock: MutexGuard<'a, ExtensionKeys>,
+    encoded: EncodedWrite,
+}
+
 /// A submitted write, and the way by which its result arrives.
 struct AwaitedWrite {
     ticket: u64,
@@ -314,10 +322,12 @@ impl RaftLog {
     /// A refused write changes nothing. For [`Reason::Rocks`] and [`Reason::Poisoned`], see
     /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>, submission: Submission) -> Result<()> {
-        let (reserved, _writer, encoded) = match self.begin(write, submission) {
-            Ok(prepared_write) => prepared_write,
-            Err(error) => return Err(events::write_refused(self.group, error)),
-        };
+        let begun = self.begin(write, submission);
+        let BegunWrite {
+            reserved,
+            group_lock,
+            encoded,
+        } = begun.map_err(|error| events::write_refused(self.group, error))?;
 
         // Even a write that changes nothing goes through the queue. The state that it repeats may
         // stem from a submitted write that is not durable yet, so it has to wait for that write.
@@ -325,6 +335,8 @@ impl RaftLog {
         if !encoded.is_empty {
             self.publish_committed(encoded, committed);
         }
+
+        drop(group_lock);
         Ok(())
     }
 
@@ -411,25 +423,22 @@ impl RaftLog {
 
     /// Reserves disk space and queue capacity, locks the group and encodes a write. The snapshot
     /// files of a valid write are kept from here on, while a refused write deletes its files.
-    ///
-    /// Returns the reservation, the lock and the encoded write. The caller must keep the lock until
-    /// it has published the write.
     #[inline(always)]
-    fn begin(
-        &self,
-        write: Write<'_>,
-        submission: Submission,
-    ) -> Result<(Reserved<'_>, MutexGuard<'_, ExtensionKeys>, EncodedWrite)> {
+    fn begin(&self, write: Write<'_>, submission: Submission) -> Result<BegunWrite<'_>> {
         let reserved =
             self.commits
                 .reserve(&self.db, write.estimated_len(), write.bulk(), submission)?;
 
-        let mut writer = self.writer.lock();
+        let mut group_lock = self.writer.lock();
         self.check_writable()?;
 
-        let encoded = self.encode(&mut writer, &write)?;
+        let encoded = self.encode(&mut group_lock, &write)?;
         write.keep_files();
-        Ok((reserved, writer, encoded))
+        Ok(BegunWrite {
+            reserved,
+            group_lock,
+            encoded,
+        })
     }
 
     /// Queues one write, publishes it in memory and returns its ticket. `on_durable` later gets the
@@ -440,10 +449,12 @@ impl RaftLog {
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
-        let (reserved, writer, encoded) = match self.begin(write, submission) {
-            Ok(prepared_write) => prepared_write,
-            Err(error) => return Err(events::write_refused(self.group, error)),
-        };
+        let begun = self.begin(write, submission);
+        let BegunWrite {
+            reserved,
+            group_lock,
+            encoded,
+        } = begun.map_err(|error| events::write_refused(self.group, error))?;
         let changes = encoded.to_commit();
 
         // Keep `memory` locked until the write is published. The callback may run at any time after
@@ -460,7 +471,7 @@ impl RaftLog {
             Ok(ticket) => ticket,
             Err((error, on_durable)) => {
                 // Dropping the callback may run code that needs these locks.
-                drop((memory, writer));
+                drop((memory, group_lock));
                 drop(on_durable);
                 return Err(error);
             }

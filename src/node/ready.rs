@@ -388,8 +388,9 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(self.state.index() > former_index)
     }
 
-    /// Passes entries to the machine, and ends their requests. Stops early only if the pause has
-    /// begun, and the machine has reached `required_index`.
+    /// Passes a run of commands, or one configuration change, to the machine, and ends their
+    /// requests. Stops early only if the pause has begun, and the machine has reached
+    /// `required_index`.
     fn apply_run(&mut self, run: &[Entry], pause: &mut Pause, required_index: u64) -> Result<()> {
         let applied = self.state.apply(run, |entry, output| {
             if self.proposer.has_sent(entry) {
@@ -405,9 +406,10 @@ impl<M: StateMachine> DurableNode<M> {
             ControlFlow::Continue(())
         })?;
 
-        self.proposer.drop_before(applied);
+        // A request whose place these entries have taken or passed can never commit.
+        self.proposer.end_superseded(applied);
         if let Some(last) = applied.last() {
-            self.requests.drop_through(last);
+            self.requests.end_superseded(last);
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ mod by_key;
 pub(crate) mod entries;
 mod scan;
 mod states;
+mod write;
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -6,8 +6,8 @@
 //! they were written, so most SST files can be dropped whole.
 //!
 //! The segment [`map`] records which entries are live, and in which segment.
-//! [`Segments::translate`] updates it for each write, and adds the changed records of the map to
-//! the same atomic write.
+//! [`Segments::join_and_update_map`] updates it for each write, and adds the changed records of the
+//! map to the same atomic write.
 
 pub(crate) mod map;
 
@@ -103,6 +103,49 @@ pub(super) fn put_extent(
     Ok(())
 }
 
+/// Divides consecutive entries into extents.
+struct ExtentBuilder {
+    /// The extent that takes the next entry.
+    extent: Extent,
+    drift: i64,
+}
+
+impl ExtentBuilder {
+    #[inline]
+    fn new(first: u64, segment: u64) -> Self {
+        let extent = Extent {
+            first,
+            end: first,
+            segment,
+            bytes: 0,
+            is_open: false,
+        };
+        ExtentBuilder { extent, drift: 0 }
+    }
+
+    /// Adds the next entry. If it begins another extent, returns the previous one.
+    #[inline]
+    fn push(&mut self, record_len: usize) -> Option<Extent> {
+        let bytes = record_len as u64 + ENTRY_OVERHEAD_BYTES;
+        let mut full_extent = None;
+
+        if self.extent.bytes > 0 {
+            let entry_count = 1;
+            match self.extent.drift_after(entry_count, bytes, self.drift) {
+                Some(drift) => self.drift = drift,
+                None => {
+                    full_extent = Some(self.extent);
+                    *self = ExtentBuilder::new(self.extent.end, self.extent.segment);
+                }
+            }
+        }
+
+        self.extent.end += 1;
+        self.extent.bytes += bytes;
+        full_extent
+    }
+}
+
 impl Segments {
     /// Returns the segment of the latest write. The next write gets the same, unless a seal comes
     /// first.
@@ -132,8 +175,9 @@ impl Segments {
     /// map to `out` too. Also updates `latest`.
     ///
     /// `switches` is the number of memtables that were sealed since the open. The caller has the
-    /// `Writer`, and must write `out` next (invariant 1).
-    pub(super) fn translate<'a>(
+    /// `Writer`, and must write `out` next (invariant 1). If that fails, `Records::write` loads the
+    /// map again.
+    pub(super) fn join_and_update_map<'a>(
         &self,
         batches: impl Iterator<Item = &'a EncodedBatch>,
         switches: u64,
@@ -154,43 +198,30 @@ impl Segments {
                     op,
                     ..
                 } = *change;
-                let first = indexes.start;
 
                 // An append also stores the last index of the log. Its last extent can thus be
                 // *open*: it ends at that index, and can grow without a new record.
                 let is_open = matches!(op, EntryOp::Append { .. });
 
-                // Collect the written entries in an extent. Begin another extent whenever the next
-                // entry does not fit.
-                let mut extent = Extent {
-                    first,
-                    end: first,
-                    segment,
-                    bytes: 0,
-                    is_open: false,
-                };
-                // The drift measures how uneven the sizes of the extent's entries are.
-                let mut drift = 0;
-
-                // Add the batch up to the end of this change. The closure runs once for each entry
-                // that the change puts.
+                // Add the batch up to the end of this change, and collect its entries in extents.
+                let mut builder = ExtentBuilder::new(indexes.start, segment);
                 out.add_through(&mut rest, change, segment, |record_len| {
-                    let entry_count = 1;
-                    let bytes = record_len as u64 + ENTRY_OVERHEAD_BYTES;
-                    if extent.bytes > 0 && !extent.can_take(entry_count, bytes, &mut drift) {
-                        map.insert(group, extent, &mut edits);
-                        extent.first = extent.end;
-                        extent.bytes = 0;
-                        drift = 0;
+                    if let Some(full_extent) = builder.push(record_len) {
+                        map.insert(group, full_extent, &mut edits);
                     }
-                    extent.end += 1;
-                    extent.bytes += bytes;
                 });
 
                 match op {
                     EntryOp::Append { .. } | EntryOp::Put { .. } => {
-                        debug_assert_eq!(extent.end, indexes.end);
-                        map.insert(group, Extent { is_open, ..extent }, &mut edits);
+                        debug_assert_eq!(builder.extent.end, indexes.end);
+                        map.insert(
+                            group,
+                            Extent {
+                                is_open,
+                                ..builder.extent
+                            },
+                            &mut edits,
+                        );
                     }
                     EntryOp::Delete => map.remove(group, indexes, &mut edits),
                     EntryOp::Close => map.close(group, &mut edits),

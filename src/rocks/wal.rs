@@ -208,7 +208,7 @@ impl Writer<'_> {
         let mut joined = BatchJoiner::new(&mut self.buffer);
         match segments {
             Some(segments) => segments
-                .translate(batches.clone(), wal.switches(), &mut joined)
+                .join_and_update_map(batches.clone(), wal.switches(), &mut joined)
                 .map_err(|e| wal.fail(e))?,
             None => {
                 for batch in batches.clone() {

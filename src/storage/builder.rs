@@ -326,12 +326,13 @@ impl<'a> Batch<'a> {
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
 
-        // `submit_and_wait` shows the write to readers and unlocks the group before the sync, so
-        // that other writes need not wait. `write` keeps the group locked. A new group must not be
-        // visible before it is durable.
+        // Metadata, keys of the application and a compaction may be readable before their sync, so
+        // other writes need not wait for them. A new group must not be.
         if self.write.may_be_visible_early() && !self.may_create_group_by_metadata() {
             return self.log.submit_and_wait(self.write);
         }
+
+        // Every other write, such as an append, keeps its group locked until it is durable.
         self.log.write(self.write, Submission::Bounded)
     }
 

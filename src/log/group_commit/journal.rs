@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The destination of a queue's writes: the database, or a model of it in tests.
+/// The destination of a queue's writes: `DatabaseJournal`, or a model of it in tests.
 pub(crate) trait Journal {
     /// The changes of one write.
     type Changes;

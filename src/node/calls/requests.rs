@@ -332,7 +332,7 @@ impl<T> Requests<T> {
     /// Ends as `Dropped` all proposals that still wait, up to and including the applied `entry`.
     /// Call it after `end_command` and `begin_change` have removed the successful proposals. The
     /// entries of the remaining proposals were replaced by another leader or skipped.
-    pub(in crate::node) fn drop_through(&mut self, entry: &Entry) {
+    pub(in crate::node) fn end_superseded(&mut self, entry: &Entry) {
         if let Some(request) = self.take_proposal(entry) {
             self.ended.push((request.id, Outcome::Dropped));
         }

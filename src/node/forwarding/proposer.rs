@@ -208,7 +208,7 @@ impl<T> Proposer<T> {
 
     /// Ends the commands that can no longer follow these applied entries. Call it after
     /// `end_command` has got their outputs.
-    pub(in crate::node) fn drop_before(&mut self, entries: &[Entry]) {
+    pub(in crate::node) fn end_superseded(&mut self, entries: &[Entry]) {
         for entry in entries {
             let position = self.position_of(entry);
             if self

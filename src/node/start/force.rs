@@ -130,6 +130,9 @@ fn apply_uncommitted<M: StateMachine>(state: &mut AppliedState<M>) -> Result<()>
     while state.index() + 1 < end {
         let indexes = state.index() + 1..end;
         let entries = state.storage.read_entries(indexes, APPLY_BYTES_MAX)?;
+
+        // `apply` takes a configuration change only as its last entry. The change has no effect,
+        // because `state.members` stays as it is.
         for run in entries.split_inclusive(is_conf_change) {
             state.apply(run, |_, _| ControlFlow::Continue(()))?;
         }

@@ -11,7 +11,6 @@
 //! All scans call `visit` with the index and the record of each entry, and end early if it returns
 //! `Break` or an error.
 
-use std::borrow::Borrow;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
@@ -23,13 +22,11 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, LastIndex};
-use crate::format::write_batch::EncodedBatch;
 use crate::rocks::families::{ScanLength, scan_options};
 use crate::rocks::options::BLOCK_LEN;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, SegmentMap, Span};
 use crate::rocks::segments::{Segments, family_of, span_of};
 use crate::rocks::states::{StateRecords, States};
-use crate::rocks::wal::Writer;
 
 /// The size from which a read bypasses the block cache. Such a read shares its first and last block
 /// with the adjacent reads, which have to fetch them from the file again. That costs at most two
@@ -96,29 +93,6 @@ impl Records {
             // All other groups share one family, so group 1 stands for any of them.
             segment_tag: tag(1)?,
         })
-    }
-
-    /// Writes all `batches` in order, atomically and without a sync, and updates the segment map.
-    /// The errors are those of [`Writer::write`].
-    pub(in crate::rocks) fn write(
-        &self,
-        writer: &mut Writer<'_>,
-        batches: &[impl Borrow<EncodedBatch>],
-    ) -> Result<()> {
-        let result = writer.write(batches, self.segments.as_ref());
-
-        // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
-        // it again, because a poisoned store still serves reads. A write that was refused as
-        // poisoned has not changed the map.
-        if let Err(e) = &result
-            && let Some(segments) = &self.segments
-            && !matches!(e, Error(Reason::Poisoned { .. }))
-            && let Ok(states) = self.read_states()
-            && let Ok(map) = load_map(self, &states)
-        {
-            *segments.map.lock() = map;
-        }
-        result
     }
 
     /// Returns the column family and the key of an entry. A borrowed database ignores `segment`.
@@ -430,7 +404,7 @@ fn name_unreadable_entries(mut error: Error, group: u64, indexes: Range<u64>) ->
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
 /// is never guessed.
-fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
+pub(super) fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
     let mut map = SegmentMap::default();
     let load_extent = |key: &[u8], value: &[u8]| {
         let kind = CorruptionKind::Database;

@@ -19,7 +19,7 @@ use crate::rocks::group_map::GroupMap;
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
 /// The fixed part of the limit on an extent's *drift*, which measures how uneven the sizes of its
-/// entries are; see [`Extent::can_take`].
+/// entries are; see [`Extent::drift_after`].
 const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
 /// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a
@@ -99,21 +99,24 @@ impl Extent {
         error <= self.bytes / 8 + 1024
     }
 
-    /// Returns whether the extent can take `len` more entries with `bytes` in total, without
-    /// becoming too large or too uneven. Updates `drift` even if the answer is no. The extent must
-    /// not be empty.
+    /// Returns the drift after `len` more entries with `bytes` in total, or `None` if they would
+    /// make the extent too large or too uneven. The extent must not be empty.
     ///
     /// The map estimates the size of a part of an extent from its mean entry size, so the entries
     /// should have similar sizes. The *drift* sums how far each addition has differed from the
     /// mean. An estimate is wrong by at most twice the largest drift.
     #[inline]
-    pub(crate) fn can_take(&self, len: u64, bytes: u64, drift: &mut i64) -> bool {
+    pub(crate) fn drift_after(&self, len: u64, bytes: u64, drift: i64) -> Option<i64> {
         // This is the size of `len` mean entries. The limit keeps the signed sum from overflowing.
         let expected = (self.bytes.saturating_mul(len) / self.len()).min(u32::MAX.into());
-        *drift += bytes as i64 - expected as i64;
+        let drift = drift + (bytes as i64 - expected as i64);
 
-        self.bytes + bytes <= EXTENT_BYTES_MAX
-            && drift.unsigned_abs() <= DRIFT_BYTES_MAX + self.bytes / 16
+        let is_too_large = self.bytes + bytes > EXTENT_BYTES_MAX;
+        let is_too_uneven = drift.unsigned_abs() > DRIFT_BYTES_MAX + self.bytes / 16;
+        if is_too_large || is_too_uneven {
+            return None;
+        }
+        Some(drift)
     }
 
     /// Returns a copy of this extent that covers `indexes`. Its size is estimated from the mean
@@ -176,7 +179,7 @@ struct GroupExtents {
     /// The mean entry size in the stored record of the open extent. A restart estimates the size of
     /// that extent from it.
     recorded_entry_bytes: u64,
-    /// The drift of the extent that was added last; see [`Extent::can_take`].
+    /// The drift of the extent that was added last; see [`Extent::drift_after`].
     drift: i64,
 }
 
@@ -273,14 +276,11 @@ impl SegmentMap {
         let mut log = self.logs.entry(group).or_default();
         let mut position = log.extents.len();
 
-        // Unless the new entries follow all others, remove those that they replace, and find their
-        // place among the remaining extents.
+        // Unless the new entries follow all others, remove those that they replace.
         if log.extents.last().is_some_and(|last| last.end > new.first) {
             self.remove(group, &(new.first..new.end), edits);
             log = self.logs.entry(group).or_default();
-            position = log
-                .extents
-                .partition_point(|extent| extent.end <= new.first);
+            position = positions(&log.extents, &(new.first..new.end)).start;
         }
 
         // A restart counts all keys after an open extent as live (invariant 2). The keys of group 0
@@ -290,16 +290,21 @@ impl SegmentMap {
         new.is_open &= is_last && (group != 0 || new.end >= self.group_zero_dead_end);
 
         // Join the new entries to the previous extent, unless its entries would then differ too
-        // much in size. `can_take` adds up these differences in `log.drift`.
-        let previous = position
-            .checked_sub(1)
-            .and_then(|position| log.extents.get_mut(position));
-        let extends_previous = previous.as_ref().is_some_and(|previous| {
-            previous.is_followed_by(&new) && previous.can_take(new.len(), new.bytes, &mut log.drift)
-        });
+        // much in size.
+        let previous = match position {
+            0 => None,
+            _ => log.extents.get_mut(position - 1),
+        };
+        let joined_drift = match &previous {
+            Some(previous) if previous.is_followed_by(&new) => {
+                previous.drift_after(new.len(), new.bytes, log.drift)
+            }
+            _ => None,
+        };
 
-        let changed_extent = match previous {
-            Some(previous) if extends_previous => {
+        let changed_extent = match (previous, joined_drift) {
+            (Some(previous), Some(drift)) => {
+                log.drift = drift;
                 let stays_open = previous.is_open && new.is_open;
                 previous.is_open = new.is_open;
                 previous.end = new.end;
@@ -312,7 +317,7 @@ impl SegmentMap {
                 }
                 *previous
             }
-            previous => {
+            (previous, _) => {
                 close(previous, edits);
                 log.extents.insert(position, new);
                 log.drift = 0;

@@ -1,0 +1,34 @@
+//! Passes encoded batches to the database.
+
+use std::borrow::Borrow;
+
+use super::Records;
+use super::entries::load_map;
+use crate::error::{Error, Reason, Result};
+use crate::format::write_batch::EncodedBatch;
+use crate::rocks::wal::Writer;
+
+impl Records {
+    /// Writes all `batches` in order, atomically and without a sync, and updates the segment map.
+    /// The errors are those of [`Writer::write`].
+    pub(in crate::rocks) fn write(
+        &self,
+        writer: &mut Writer<'_>,
+        batches: &[impl Borrow<EncodedBatch>],
+    ) -> Result<()> {
+        let result = writer.write(batches, self.segments.as_ref());
+
+        // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
+        // it again, because a poisoned store still serves reads. A write that was refused as
+        // poisoned has not changed the map.
+        if let Err(e) = &result
+            && let Some(segments) = &self.segments
+            && !matches!(e, Error(Reason::Poisoned { .. }))
+            && let Ok(states) = self.read_states()
+            && let Ok(map) = load_map(self, &states)
+        {
+            *segments.map.lock() = map;
+        }
+        result
+    }
+}
