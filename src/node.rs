@@ -465,9 +465,10 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// The node calls `should_pause` after each command, so each call makes progress. A typical
     /// function compares the time with a deadline a few milliseconds away. A pause leaves at most
-    /// 16 MiB of entries unapplied. While the node [is paused](Self::is_paused), pass it the waiting
-    /// inputs, and repeat this call without waiting for further ones. A leader refuses commands as
-    /// [`ErrorKind::Busy`] while it, or a majority, has more than half an election timeout of work.
+    /// 16 MiB of entries unapplied. While the node [is paused](Self::is_paused), pass it the
+    /// waiting inputs, and repeat this call without waiting for further ones. A leader refuses
+    /// commands as [`ErrorKind::Busy`] while it, or a majority, has more than half an election
+    /// timeout of work.
     ///
     /// # Errors
     /// As `handle_readies`.

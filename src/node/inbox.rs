@@ -214,6 +214,6 @@ impl<M: StateMachine> DurableNode<M> {
 
         self.followers.step(&mut self.raw, message, sender_report);
         self.election.first_catch_up.update(&self.raw.raft);
-        roll_call::end(&mut self.roll_call, &mut self.raw, &mut self.requests);
+        roll_call::end_if_decided(&mut self.roll_call, &mut self.raw, &mut self.requests);
     }
 }

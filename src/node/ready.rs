@@ -165,13 +165,13 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Passes the postponed work to raft-rs: a campaign, a handover, a `ReadIndex` request, and the
-    /// sending of entries. Returns whether raft-rs then has a Ready.
+    /// Passes the postponed work to raft-rs: a campaign, a handover, a held configuration change, a
+    /// `ReadIndex` request, and the sending of entries. Returns whether raft-rs then has a Ready.
     fn prepare_ready(&mut self) -> bool {
         self.election
             .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
         self.hand_over_if_disk_is_unfit();
-        roll_call::end(&mut self.roll_call, &mut self.raw, &mut self.requests);
+        roll_call::end_if_decided(&mut self.roll_call, &mut self.raw, &mut self.requests);
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.

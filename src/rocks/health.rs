@@ -339,8 +339,11 @@ impl SstHealth {
         // 0. Unless files overlap, that move reads and writes no data, so it is safe despite
         // corruption or scarce space. A corrupt family of group 0 is an exception: a later SST file
         // can overlap the corrupt one there, and RocksDB would then merge the two.
-        let allows_trivial_moves =
-            family == SEGMENT_COLUMN_FAMILY || (wants_on && has_segments(family));
+        let allows_trivial_moves = match family {
+            SEGMENT_COLUMN_FAMILY => true,
+            GROUP_ZERO_COLUMN_FAMILY => wants_on,
+            _ => false,
+        };
         let has_only_trivial_moves = allows_trivial_moves && !self.families.do_ssts_overlap(family);
         let may_compact =
             has_only_trivial_moves || (wants_on && !self.defers_compactions_of(family));

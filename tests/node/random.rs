@@ -11,7 +11,8 @@
 //! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
 //! that wait for them.
 //!
-//! In each fourth run, the nodes pause after each command, and so have a backlog between their calls.
+//! In each fourth run, the nodes pause after each command, and so have a backlog between their
+//! calls.
 //!
 //! Many configuration changes of `DurableNode`s have membership data.
 //!

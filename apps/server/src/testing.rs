@@ -1,7 +1,7 @@
 //! Nodes for the tests and the benchmark. Each call panics if a node misbehaves.
 //!
-//! The tests of the protocols use [`InProcess`]. Those of signals, exits, restarts, flags and memory
-//! need a [`Server`], which is a real process.
+//! The tests of the protocols use [`InProcess`]. Those of signals, exits, restarts, flags and
+//! memory need a [`Server`], which is a real process.
 #![expect(clippy::expect_used, reason = "for tests, which may panic")]
 
 mod endpoints;

@@ -139,9 +139,9 @@ impl<M: Machine> Node<M> {
     /// A follower forwards the command, and finds it in its own log. It thus learns the outcome
     /// even if the leader crashes, and repeats a command that the crash has dropped.
     ///
-    /// A command waits on this node until the work ahead of it will end well within its timeout. The
-    /// excess of an overload thus fails as [`ErrorKind::Unavailable`], without an effect. A node
-    /// holds up to 16 MiB of commands. Concurrent calls can be applied in any order.
+    /// A command waits on this node until the work ahead of it will end well within its timeout.
+    /// The excess of an overload thus fails as [`ErrorKind::Unavailable`], without an effect. A
+    /// node holds up to 16 MiB of commands. Concurrent calls can be applied in any order.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
@@ -177,9 +177,9 @@ impl<M: Machine> Node<M> {
         Ok(applied.output)
     }
 
-    /// Replicates a command as [`propose`](Self::propose) does, but only while `term` is this node's
-    /// [`leading_term`](Status::leading_term). If the command is applied, it precedes all commands
-    /// of later leaders.
+    /// Replicates a command as [`propose`](Self::propose) does, but only while `term` is this
+    /// node's [`leading_term`](Status::leading_term). If the command is applied, it precedes all
+    /// commands of later leaders.
     ///
     /// Use it for the decisions of a leader's timers. `propose` would repeat such a command under
     /// the next leader, when the decision may be out of date.
@@ -269,8 +269,8 @@ impl<M: Machine> Node<M> {
 impl<M> Node<M> {
     /// Returns a handle whose requests have another [timeout](Options::timeout).
     ///
-    /// Whatever the timeout, a command ends as unknown once no command has succeeded on its node for
-    /// four election timeouts, and a further one for each 256 KiB of the command.
+    /// Whatever the timeout, a command ends as unknown once no command has succeeded on its node
+    /// for four election timeouts, and a further one for each 256 KiB of the command.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Node {
@@ -335,14 +335,14 @@ impl<M> Node<M> {
         }
     }
 
-    /// Writes a backup to `dir`, which must be missing or empty. It has all commands that any member
-    /// has acknowledged before the call. [`AdminClient::backup`](crate::AdminClient::backup) does
-    /// the same for another machine.
+    /// Writes a backup to `dir`, which must be missing or empty. It has all commands that any
+    /// member has acknowledged before the call. [`AdminClient::backup`](crate::AdminClient::backup)
+    /// does the same for another machine.
     ///
     /// A node makes one backup at a time, and its shutdown waits for that. The timeout covers only
-    /// the wait for an earlier backup and for these commands. The copy is then verified, which takes
-    /// as long as a read of the store. On the store's own file system it has hard links, so move it
-    /// to another disk. To use it, call [`RaftStore::restore`], and then
+    /// the wait for an earlier backup and for these commands. The copy is then verified, which
+    /// takes as long as a read of the store. On the store's own file system it has hard links, so
+    /// move it to another disk. To use it, call [`RaftStore::restore`], and then
     /// [force a new cluster](Options::force_new_cluster).
     ///
     /// # Errors

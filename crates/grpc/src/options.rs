@@ -174,7 +174,8 @@ impl Options {
 
     /// Publishes up to 1 KiB in the status of all members, such as a version or an address for
     /// clients. The bytes belong to this start, and replace those of the last one. The default is
-    /// empty. The members see the former bytes until this node [is ready](crate::Node::check_ready).
+    /// empty. The members see the former bytes until this node [is
+    /// ready](crate::Node::check_ready).
     pub fn metadata(mut self, metadata: impl Into<Vec<u8>>) -> Self {
         self.metadata = metadata.into();
         self

@@ -90,7 +90,8 @@ pub struct TestCluster<M> {
 
 /// # Setup
 impl<M: Machine> TestCluster<M> {
-    /// Prepares the nodes 1 to `size`, but starts none. Each start gets a machine from `new_machine`.
+    /// Prepares the nodes 1 to `size`, but starts none. Each start gets a machine from
+    /// `new_machine`.
     pub fn new(size: u64, new_machine: impl Fn() -> M + Send + Sync + 'static) -> Self {
         TestCluster::new_in(std::env::temp_dir(), size, new_machine)
     }
@@ -388,8 +389,8 @@ impl<M: Machine> TestCluster<M> {
         Some(tls.expect("a certificate"))
     }
 
-    /// Returns the usual options of a node: its number, address, seeds and certificate, short ticks,
-    /// and a store with small files. The [change](Self::set_options) of the test comes last.
+    /// Returns the usual options of a node: its number, address, seeds and certificate, short
+    /// ticks, and a store with small files. The [change](Self::set_options) of the test comes last.
     pub fn options(&self, number: u64) -> Options {
         let mut store = StoreOptions::default();
         store.reserve_bytes = Some(0);

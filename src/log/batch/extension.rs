@@ -196,6 +196,7 @@ pub(crate) fn encode(
 
     Some(EncodedWrite {
         changes: Arc::new(changes.finish()),
+        // Entries always need this sync, so `must_sync` adds nothing.
         sync: Sync::ByPolicy,
         is_empty: false,
         unchanged_up_to,

@@ -160,6 +160,7 @@ impl<J: Journal> CommitQueue<J> {
         state.sync_ticket_max = state.sync_ticket_max.max(ticket);
         drop(state);
 
+        // `run_committer` goes on with `write_queued`, `sync_written` and `acknowledge`.
         completion.wait().map(|()| ticket)
     }
 
@@ -365,7 +366,8 @@ impl<J: Journal> CommitQueue<J> {
         state.unsynced_bytes >= self.limits.merge_bytes_max
     }
 
-    /// Returns whether the committer should delay its work for callers that may share the next sync.
+    /// Returns whether the committer should delay its work for callers that may share the next
+    /// sync.
     fn should_gather(&self, state: &QueueState<J>) -> bool {
         if state.gathering.is_complete() || state.phase != Phase::Open {
             return false;

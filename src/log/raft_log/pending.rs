@@ -64,7 +64,8 @@ impl PendingWrites {
         self.submitted
     }
 
-    /// Keeps `file` on the disk until the write with this number, which replaces it, is acknowledged.
+    /// Keeps `file` on the disk until the write with this number, which replaces it, is
+    /// acknowledged.
     pub(super) fn keep_file(&mut self, write_number: u64, file: SnapshotFile) {
         self.replaced_files
             .push_back(ReplacedFile { write_number, file });

@@ -425,6 +425,7 @@ impl<T> Requests<T> {
             self.read_index
                 .take_if(|sent| sent.number == read_index_number);
 
+            // Reads and requests share `next_number`, so a read with a lower one began earlier.
             for read in &mut self.reads {
                 if read.request.id.number >= read_index_number {
                     break;

@@ -56,7 +56,7 @@ impl FamilyChanges {
     ///
     /// Both are safe only if the family has no other writer. Otherwise it has no such cache, and
     /// the call does nothing.
-    fn prepare(&mut self, reader: &DatabaseReader<'_>, family: &str) -> usize {
+    fn expand_short_ranges(&mut self, reader: &DatabaseReader<'_>, family: &str) -> usize {
         let Some(empty_ranges) = reader.empty_ranges(family) else {
             return 0;
         };
@@ -196,7 +196,8 @@ impl Changes {
     fn write(self, store: StoreAccess<'_>, mut batch: Batch<'_>) -> Result<()> {
         let mut bytes = self.bytes;
         for (family, mut changes) in self.families {
-            bytes += changes.prepare(store.reader, &family);
+            let added_deletion_bytes = changes.expand_short_ranges(store.reader, &family);
+            bytes += added_deletion_bytes;
 
             for range in changes.deleted_ranges {
                 batch = batch.delete_range(&family, range);

@@ -167,8 +167,8 @@ impl MembershipRecord {
         }
     }
 
-    /// Takes the value that has arrived with the snapshot of a Ready, if there is a snapshot and the
-    /// value is newer than the stored one.
+    /// Takes the value that has arrived with the snapshot of a Ready, if there is a snapshot and
+    /// the value is newer than the stored one.
     pub(in crate::node) fn take_received_with(
         &mut self,
         snapshot: &Snapshot,

@@ -88,7 +88,7 @@ impl RollCall {
 }
 
 /// Proposes or drops the held change, once the roll call in `pending` has a result.
-pub(in crate::node) fn end<T>(
+pub(in crate::node) fn end_if_decided<T>(
     pending: &mut Option<RollCall>,
     raw: &mut RawNode<RaftMachineStorage>,
     requests: &mut Requests<T>,

@@ -113,7 +113,8 @@ pub struct FetchBackupArgs {
     #[command(flatten)]
     pub target: Target,
 
-    /// The directory to create, or an empty one. --timeout limits each silence of the node, but not the transfer
+    /// The directory to create, or an empty one. --timeout limits each silence of the node, but not
+    /// the transfer
     #[arg(value_name = "DIR")]
     pub to: PathBuf,
 }

@@ -73,7 +73,8 @@ fn check_state(shared: &Shared) -> Result<()> {
 }
 
 /// Returns whether the members still see the metadata of an earlier start, such as the version of
-/// another build. A later call of `set_metadata` must not make a node unready, so it ends the check.
+/// another build. A later call of `set_metadata` must not make a node unready, so it ends the
+/// check.
 fn has_former_metadata(shared: &Shared, view: &View, id: u64) -> bool {
     let initial = &shared.options.metadata;
     let is_published = view

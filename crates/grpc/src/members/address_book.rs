@@ -62,8 +62,8 @@ impl AddressBook {
         let Some(known) = self.contact(id) else {
             self.table.check_not_retired(number)?;
 
-            // An assigned id without a replica was removed. A higher id has joined after this node's
-            // table was written.
+            // An assigned id without a replica was removed. A higher id has joined after this
+            // node's table was written.
             if id < self.table.next_id {
                 return Err(Error::removed(number));
             }

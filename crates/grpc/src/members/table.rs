@@ -7,11 +7,12 @@
 //!
 //! Invariants:
 //! 1. No Raft id is assigned twice, so a store that has lost its votes never votes again.
-//! 2. A replica stays until its id has left the configuration, also a joint one. The cluster may need
-//!    the member's vote until then.
-//! 3. Apart from removed replicas, a number has at most two replicas: a member, and its replacement.
-//! 4. A retired number gets no further replica until a member has readmitted it. Its certificate cannot
-//!    be revoked, so no claim of a joiner is enough.
+//! 2. A replica stays until its id has left the configuration, also a joint one. The cluster may
+//!    need the member's vote until then.
+//! 3. Apart from removed replicas, a number has at most two replicas: a member, and its
+//!    replacement.
+//! 4. A retired number gets no further replica until a member has readmitted it. Its certificate
+//!    cannot be revoked, so no claim of a joiner is enough.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +39,9 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// Returns whether the store of `replica` may be replaced by one that runs at `new_address`. Two
-    /// stores cannot share an address, so the leader need not wait for the old one's silence then.
+    /// Returns whether the store of `replica` may be replaced by one that runs at `new_address`.
+    /// Two stores cannot share an address, so the leader need not wait for the old one's silence
+    /// then.
     pub(crate) fn is_gone(&self, replica: &Replica, new_address: &str) -> bool {
         replica.address == new_address || self.dead.contains(&replica.id)
     }
@@ -75,7 +77,8 @@ impl MemberTable {
         self.replicas.iter().filter(|replica| !replica.is_removed())
     }
 
-    /// Returns the replica of the member with this number, and then that of its replacement, if any.
+    /// Returns the replica of the member with this number, and then that of its replacement, if
+    /// any.
     pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &Replica> {
         self.members()
             .filter(move |replica| replica.number == number)

@@ -243,6 +243,7 @@ impl PeerService {
         while let Some(frame) = next_frame(&mut frames).await? {
             match reader.push(frame)? {
                 Some(envelope) => self.deliver(&envelope, sender).await?,
+                // `deliver` checks the sender. A ping must end the stream of a removed node too.
                 None => self.shared.address_book.lock().check(sender)?,
             }
             if reader.take_receipt() {

@@ -21,7 +21,8 @@ impl Port {
         let socket = TcpSocket::new_v4()?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
 
-        // With this option before the bind, the system could choose a port that is reserved already.
+        // With this option before the bind, the system could choose a port that is reserved
+        // already.
         socket.set_reuseaddr(true)?;
         Ok(Port {
             address: socket.local_addr()?,

@@ -6,8 +6,9 @@
 //! - **The work in progress is short.** The node's commands together take a fraction of an election
 //!   timeout to apply, which also bounds the wait of reads and of a new leader.
 //! - **A command has the time to succeed.** The work ahead of it ends well before its deadline.
-//! - **A burst begins slowly**, because its commands may be slower than all earlier ones. A *window*
-//!   grows with each success, and shrinks while it is not used, as in TCP (RFC 5681 and 7661).
+//! - **A burst begins slowly**, because its commands may be slower than all earlier ones. A
+//!   *window* grows with each success, and shrinks while it is not used, as in TCP (RFC 5681 and
+//!   7661).
 //!
 //! Each node decides for its own callers, because only it knows their deadlines, and they wait for
 //! its own machine. At the leader, a common queue would prefer the leader's callers. The leader's
@@ -60,7 +61,8 @@ pub(super) struct Admission {
     window_slots: u64,
     /// The most used slots since the last call of `shrink`.
     peak_slots: u64,
-    /// The latency of the last successful command, divided by the slots that were used at its begin.
+    /// The latency of the last successful command, divided by the slots that were used at its
+    /// begin.
     slot_time: Duration,
 }
 

@@ -316,8 +316,8 @@ async fn hanging_node_stops_reading_a_flood_of_messages() {
     let frames = tokio_stream::once(caller.first_frame()).chain(flood);
     let sending = tokio::spawn(async move { caller.send_stream(frames).await });
 
-    // The mailbox and the HTTP/2 window hold 16 MiB each. A node without a limit would read the rest
-    // as fast as the beginning.
+    // The mailbox and the HTTP/2 window hold 16 MiB each. A node without a limit would read the
+    // rest as fast as the beginning.
     until("a full queue", async || {
         (sent.load(Ordering::SeqCst) >= 24).then_some(())
     })

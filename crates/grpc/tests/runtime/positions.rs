@@ -87,7 +87,8 @@ async fn only_the_leader_of_a_term_takes_its_commands() {
     assert_eq!(count(first, "x").await, 1);
 }
 
-/// Regression: the command of a timer was repeated under the next leader, and ended a renewed lease.
+/// Regression: the command of a timer was repeated under the next leader, and ended a renewed
+/// lease.
 #[tokio::test]
 async fn command_of_a_deposed_leader_is_repeated_unless_it_is_bound_to_its_term() {
     let mut cluster = prepared(3);

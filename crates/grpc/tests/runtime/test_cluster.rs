@@ -12,7 +12,8 @@ use crate::machine::count;
 use crate::operator::{SHORT_TIMEOUT, assert_never, raft_id, write};
 use crate::steady::{assert_fails, steady, steady_of};
 
-/// Regression: a test that closed the proxy in front of a node could not keep that node from writing.
+/// Regression: a test that closed the proxy in front of a node could not keep that node from
+/// writing.
 #[tokio::test]
 async fn isolated_node_neither_writes_nor_reads_until_it_is_healed() {
     let mut cluster = prepared(3).formed().await;
