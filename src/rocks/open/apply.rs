@@ -101,6 +101,18 @@ impl PlannedOpen {
         })
     }
 
+    /// Creates an empty file in place of each missing SST file of entries. If a repair is then
+    /// killed and leaves an orphan, the next one does not take that for the successor of the file.
+    #[cfg(feature = "tools")]
+    pub(in crate::rocks) fn create_missing_entry_files(&self) -> Result<()> {
+        for file in &self.plan.entry_files {
+            if !file.path.exists() {
+                crate::files::fs::create_empty(&file.path)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the store for reading, without changing a file.
     ///
     /// Returns `None` if the creation of the store is incomplete, or if RocksDB cannot read the

@@ -55,7 +55,8 @@ impl Inspection {
     /// meta block. Returns whether there were any. The groups then report their lost entries.
     ///
     /// An exchanged file stays visible, because RocksDB would read its entries. So does a missing
-    /// file if the MANIFEST has a hole: the lost edits may have replaced that file.
+    /// file if the MANIFEST has a hole or there is an orphan: a lost edit may have replaced the
+    /// missing file by that orphan, which an open would delete.
     pub(super) fn ignore_corrupt_entry_files(&mut self) -> bool {
         let InspectedDb::Present(files) = &mut self.database else {
             return false;
@@ -71,7 +72,7 @@ impl Inspection {
 
             let is_unreadable = match files.ssts.get(number) {
                 Some(file) => matches!(file.origin, Err(Fault::Footer | Fault::Block)),
-                None => files.manifest.hole.is_none(),
+                None => files.manifest.hole.is_none() && files.orphans.is_empty(),
             };
             if is_unreadable {
                 // Describe the file as one that only RocksDB can verify, which the plan accepts.

@@ -16,6 +16,7 @@ use crate::rocks::options::database_error;
 /// Opens a locked store even if SST files of its entries are missing or unreadable.
 pub(crate) fn open_despite_entry_files(dir: &Path, lock: Lock) -> Result<Db> {
     let store = PlannedOpen::with_plan(dir, wal_dir::find(dir)?, lock, plan_of_repair)?;
+    store.create_missing_entry_files()?;
     store.apply(&StoreOptions::default(), OpenMode::Tool)
 }
 

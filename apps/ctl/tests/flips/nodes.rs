@@ -45,6 +45,18 @@ fn missing_files_that_the_rows_or_the_snapshot_cover_are_dropped() {
     assert_each_is_repaired(&List::IN_FILE, &[(Missing, &[250])]);
 }
 
+/// The files are as after a rewrite whose edit the MANIFEST has lost.
+///
+/// Regression: the repair deleted the output of that rewrite, with the only copy of its entries.
+#[test]
+fn missing_file_next_to_an_unlisted_one_has_no_repair() {
+    let [store] = make_members(0, &Rows);
+    store.flip(Missing, 0, 250);
+    std::fs::write(store.path.join("db/999999.sst"), "entries").unwrap();
+
+    store.assert_has_no_repair("no other copy");
+}
+
 #[test]
 fn blocks_that_the_snapshot_covers_are_dropped() {
     assert_each_is_repaired(&List::INLINE, &[(Block, &[340]), (Block, &[205, 299])]);
