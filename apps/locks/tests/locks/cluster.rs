@@ -35,7 +35,8 @@ fn client_of(cluster: &TestCluster<Locks>, numbers: &[u64]) -> Client {
 #[tokio::test]
 async fn lock_passes_on_after_its_holder_is_cut_off_with_the_leader() {
     let cluster = start_cluster().await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let ttl = Duration::from_secs(3);
 
     let opened = Instant::now();
@@ -84,7 +85,8 @@ async fn concurrent_requests_of_one_session_run_once_each() {
 #[tokio::test]
 async fn watch_leaves_an_isolated_member_and_misses_nothing_after_a_snapshot() {
     let cluster = start_cluster().await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let session = client_of(&cluster, &[leader]).open(LONG_TTL).await.unwrap();
     let position = client_of(&cluster, &[follower]).list().await.unwrap().index;
 

@@ -146,7 +146,8 @@ impl Load {
             let session = Arc::new(client.open(LONG_TTL).await.unwrap());
 
             for takes_lock in [true, false, false] {
-                let (session, seen) = (Arc::clone(&session), Arc::clone(seen));
+                let session = Arc::clone(&session);
+                let seen = Arc::clone(seen);
                 let is_stopping = Arc::clone(&is_stopping);
                 tasks.spawn(async move {
                     while !is_stopping.load(Ordering::SeqCst) {

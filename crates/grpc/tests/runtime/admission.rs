@@ -99,7 +99,7 @@ async fn query_and_outcome_pass_between_two_slow_commands() {
 
 /// The commands would take 9 s, and their callers wait for 3 s.
 ///
-/// Regression: the cluster applied all of them, and told most callers that the outcome was unknown.
+/// Regression: the cluster applied all of them, and most callers got an unknown outcome.
 #[tokio::test]
 async fn excess_of_slow_commands_fails_without_an_effect() {
     let mut cluster = prepared_of::<Slow>(3);

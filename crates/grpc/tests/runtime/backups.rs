@@ -53,7 +53,8 @@ async fn wait_until_nothing_is_left(cluster: &Cluster, destination: &Path) {
 async fn backup_of_a_lagging_member_fails_or_has_all_acknowledged_commands() {
     let cluster = steady(3).formed().await;
     let root = scratch().unwrap();
-    let (local, remote) = (root.path().join("local"), root.path().join("remote"));
+    let local = root.path().join("local");
+    let remote = root.path().join("remote");
     let client = connect(&cluster, 3).await;
 
     cluster.isolate(3);

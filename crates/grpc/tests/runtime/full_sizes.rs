@@ -38,7 +38,9 @@ async fn run_clients(
 
     let mut tasks = JoinSet::new();
     for node in nodes.iter().cycle().take(clients) {
-        let (node, command, results) = ((*node).clone(), command.to_vec(), Arc::clone(&results));
+        let node = (*node).clone();
+        let command = command.to_vec();
+        let results = Arc::clone(&results);
         tasks.spawn(async move {
             while started.elapsed() < time {
                 let result = node.propose(command.clone()).await;
@@ -166,7 +168,7 @@ impl Path {
     }
 }
 
-/// Forms a cluster of three in tonic servers of their own, each behind a path.
+/// Forms a cluster of three in separate tonic servers, each behind a path.
 async fn form_behind<M: Machine + Default>(bytes_per_second: f64, delay: Duration) -> Cluster<M> {
     let mut cluster = prepared_of(3);
     cluster.set_options(|options| with_default_ticks(options).without_listener());

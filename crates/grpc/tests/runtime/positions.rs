@@ -65,7 +65,8 @@ async fn wait_for_an_index_ends_with_its_command_the_timeout_or_the_stop() {
 #[tokio::test]
 async fn only_the_leader_of_a_term_takes_its_commands() {
     let cluster = steady(2).formed().await;
-    let (first, second) = (cluster.node(1), cluster.node(2));
+    let first = cluster.node(1);
+    let second = cluster.node(2);
     let term = first.status().leading_term.unwrap();
 
     assert_eq!(first.propose_in_term(term, "x").await.unwrap(), 1);
