@@ -20,13 +20,13 @@ mod votes;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common;
 use crate::common::report::progress;
 use crate::io_shim::{Case, Fault, Places, Point, Shim, cases, shim, unknown_to};
 use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
+use raft_rocks_testkit::for_each_in_parallel;
 use run::{CHILD, Left, run};
 
 /// The default number of points at which a test injects faults.
@@ -82,30 +82,24 @@ struct Seen {
 ///
 /// `check` returns whether the run has reached its point, or the description of a violation.
 fn try_all<T: Sync>(cases: &[T], check: impl Fn(&T) -> Result<bool, String> + Sync) -> Seen {
-    let next = AtomicUsize::new(0);
     let seen = Mutex::new(Seen::default());
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let work = || {
-        while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let checked = check(case);
-            let mut seen = seen.lock().unwrap();
-            seen.runs += 1;
-            match checked {
-                Ok(happened) => seen.missed += usize::from(!happened),
-                Err(violation) => {
-                    eprintln!("{violation}");
-                    seen.violations.push(violation);
-                }
-            }
-            if seen.runs.is_multiple_of(500) {
-                eprintln!("{} of {} runs", seen.runs, cases.len());
-            }
-            progress(seen.runs as u64, cases.len() as u64);
-        }
-    };
+    for_each_in_parallel(cases, |case| {
+        let checked = check(case);
 
-    std::thread::scope(|scope| {
-        (0..threads).for_each(|_| drop(scope.spawn(work)));
+        let mut seen = seen.lock().unwrap();
+        seen.runs += 1;
+        match checked {
+            Ok(happened) => seen.missed += usize::from(!happened),
+            Err(violation) => {
+                eprintln!("{violation}");
+                seen.violations.push(violation);
+            }
+        }
+
+        if seen.runs.is_multiple_of(500) {
+            eprintln!("{} of {} runs", seen.runs, cases.len());
+        }
+        progress(seen.runs as u64, cases.len() as u64);
     });
     seen.into_inner().unwrap()
 }

@@ -28,6 +28,7 @@
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use fastrand::Rng;
 use raft::StateRole;
@@ -36,7 +37,7 @@ use raft::eraftpb::{ConfState, MessageType};
 use raft_rocks::StoreOptions;
 use raft_rocks::node::Envelope;
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::{Effort, brief_and_thorough};
+use raft_rocks_testkit::{Effort, brief_and_thorough, for_each_in_parallel};
 
 use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
@@ -612,6 +613,35 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     (run.cluster.shared.events.take(), ticks)
 }
 
+/// The results of many runs.
+#[derive(Default)]
+struct Totals {
+    events: BTreeMap<&'static str, u64>,
+    failed_seeds: Vec<u64>,
+    longest_recovery_ticks: usize,
+}
+
+/// Runs one cluster for each seed, on all processors.
+fn run_all(seeds: &[u64]) -> Totals {
+    let totals = Mutex::new(Totals::default());
+    for_each_in_parallel(seeds, |&seed| {
+        let result = std::panic::catch_unwind(|| run(seed));
+
+        let mut totals = totals.lock().unwrap();
+        let Ok((events, ticks)) = result else {
+            eprintln!("to repeat: RAFT_ROCKS_SEED={seed} RAFT_ROCKS_CLUSTER_SEEDS=1");
+            totals.failed_seeds.push(seed);
+            return;
+        };
+
+        totals.longest_recovery_ticks = totals.longest_recovery_ticks.max(ticks);
+        for (event, number) in events {
+            *totals.events.entry(event).or_default() += number;
+        }
+    });
+    totals.into_inner().unwrap()
+}
+
 fn nodes_survive_random_faults(effort: Effort) {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
     let round = effort.choose(&BRIEF_ROUND[..], &THOROUGH_ROUND);
@@ -625,36 +655,27 @@ fn nodes_survive_random_faults(effort: Effort) {
             .collect(),
     };
     let count = seeds.len();
-    let mut totals = BTreeMap::<_, u64>::new();
-    let mut failed = Vec::new();
-    let mut longest = 0;
 
-    for seed in seeds {
-        let Ok((events, ticks)) = std::panic::catch_unwind(|| run(seed)) else {
-            eprintln!("to repeat: RAFT_ROCKS_SEED={seed} RAFT_ROCKS_CLUSTER_SEEDS=1");
-            failed.push(seed);
-            continue;
-        };
-        longest = longest.max(ticks);
-        for (event, number) in events {
-            *totals.entry(event).or_default() += number;
-        }
-    }
-
+    let Totals {
+        events,
+        failed_seeds,
+        longest_recovery_ticks,
+    } = run_all(&seeds);
     println!(
-        "{count} seeds from {first}, {} violations, recovery within {longest} ticks: {totals:?}",
-        failed.len()
+        "{count} seeds from {first}, {} violations, recovery within {longest_recovery_ticks} \
+         ticks: {events:?}",
+        failed_seeds.len()
     );
-    assert!(failed.is_empty(), "seeds {failed:?}");
+    assert!(failed_seeds.is_empty(), "seeds {failed_seeds:?}");
 
     // A few arbitrary seeds may have no two members with data in the store.
     let is_known_round = first == 0 && count >= THOROUGH_ROUND.len();
     assert!(
-        !is_known_round || totals.contains_key(COMPARED_INTERVALS),
+        !is_known_round || events.contains_key(COMPARED_INTERVALS),
         "no digests were compared"
     );
     assert!(
-        count < 30 || totals.len() == KINDS_OF_EVENTS,
+        count < 30 || events.len() == KINDS_OF_EVENTS,
         "a kind of event is missing"
     );
 }

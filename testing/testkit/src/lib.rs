@@ -11,6 +11,7 @@ pub mod environment;
 mod foreign;
 mod full_wal;
 pub mod model;
+mod parallel;
 mod records;
 mod scratch;
 mod wait;
@@ -21,6 +22,7 @@ pub use corruption::Corruption;
 pub use effort::Effort;
 pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
+pub use parallel::for_each_in_parallel;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
 pub use scratch::{copy_dir, memory_dir, scratch, small_files};
 pub use wait::{
