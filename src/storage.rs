@@ -539,7 +539,7 @@ impl RaftMachineStorage {
     /// [`ErrorKind::Io`]: the thread did not start.
     pub fn set_async_fetch(
         &self,
-        on_fetched: Option<Arc<dyn Fn(GetEntriesContext) + Send + std::marker::Sync>>,
+        on_fetched: Option<Arc<dyn Fn(GetEntriesContext) + Send + Sync>>,
     ) -> Result<()> {
         let fetches = match on_fetched {
             Some(on_fetched) => {

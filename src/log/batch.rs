@@ -89,7 +89,7 @@ const INDEX_MAX: u64 = u64::MAX - 1;
 /// Whether a write is synced before it is acknowledged. The variants are ordered by strength, so a
 /// combination of writes needs the maximum of their values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Sync {
+pub(crate) enum SyncNeed {
     /// The write needs no sync, because raft acknowledges nothing in it.
     No,
     /// The write is synced only under [`FsyncPolicy::Always`](crate::FsyncPolicy::Always).
@@ -368,7 +368,7 @@ type AppendedRuns = SmallVec<[AppendedRun; 1]>;
 /// A validated and encoded write.
 pub(crate) struct EncodedWrite {
     pub changes: Arc<EncodedBatch>,
-    pub sync: Sync,
+    pub sync: SyncNeed,
     /// Whether there is nothing to commit.
     pub is_empty: bool,
     /// The index up to which the write leaves the old log unchanged.
@@ -553,14 +553,14 @@ fn invalid_snapshot(record: &SnapshotRecord) -> Error {
 /// Returns the sync that a write needs. Entries, terms, votes and snapshots need one because raft
 /// acknowledges them, and a configuration because it may have no entry in the log. A node can
 /// recover its commit and applied indexes, so these need none.
-fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> Sync {
+fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> SyncNeed {
     let next = &draft.next;
     let same_snapshot = old.snapshot == next.snapshot;
     let involves_file = old.snapshot_file().is_some() || next.snapshot_file().is_some();
     if !same_snapshot && involves_file {
         // The file of the old snapshot is deleted after the write. If a crash then lost the new
         // record, the old record would name a missing file.
-        return Sync::Force;
+        return SyncNeed::Force;
     }
 
     let same_log_end = !draft.installs_snapshot
@@ -575,9 +575,9 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> Sync {
         && old.conf_state == next.conf_state;
 
     if is_safe_to_lose && !write.must_sync {
-        Sync::No
+        SyncNeed::No
     } else {
-        Sync::ByPolicy
+        SyncNeed::ByPolicy
     }
 }
 

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use crate::config::{FsyncPolicy, StoreOptions};
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
-use crate::log::batch::Sync;
+use crate::log::batch::SyncNeed;
 use crate::metrics;
 use crate::rocks::db::Db;
 use crate::rocks::space::rule::BulkWrite;
@@ -258,7 +258,7 @@ impl GroupCommit {
     ///
     /// # Errors
     /// As [`GroupCommit::reserve`] and [`Reserved::commit`].
-    pub(crate) fn barrier(&self, sync: Sync) -> Result<()> {
+    pub(crate) fn barrier(&self, sync: SyncNeed) -> Result<()> {
         self.check_thread()?;
         barrier(&self.queue, self.needs_sync(sync))
     }
@@ -330,11 +330,11 @@ impl GroupCommit {
     }
 
     /// Returns whether a write has to be synced under the store's fsync policy.
-    fn needs_sync(&self, sync: Sync) -> bool {
+    fn needs_sync(&self, sync: SyncNeed) -> bool {
         match sync {
-            Sync::No => false,
-            Sync::ByPolicy => self.fsync == FsyncPolicy::Always,
-            Sync::Force => true,
+            SyncNeed::No => false,
+            SyncNeed::ByPolicy => self.fsync == FsyncPolicy::Always,
+            SyncNeed::Force => true,
         }
     }
 
@@ -394,7 +394,7 @@ impl Reserved<'_> {
     fn into_request(
         self,
         changes: Option<Arc<EncodedBatch>>,
-        sync: Sync,
+        sync: SyncNeed,
     ) -> Request<DatabaseJournal> {
         // Skip `drop`, which would release the capacity and the disk space now. A request without
         // changes never reaches the journal, so its disk space has to be released here.
@@ -429,7 +429,7 @@ impl Reserved<'_> {
     pub(crate) fn commit(
         self,
         changes: Option<Arc<EncodedBatch>>,
-        sync: Sync,
+        sync: SyncNeed,
     ) -> Result<Committed> {
         let queue = &self.commits.queue;
         let durable = self.commits.needs_sync(sync);
@@ -447,7 +447,7 @@ impl Reserved<'_> {
     pub(crate) fn submit(
         self,
         changes: Option<Arc<EncodedBatch>>,
-        sync: Sync,
+        sync: SyncNeed,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> std::result::Result<u64, (Error, OnDone<Error>)> {
         let done = Box::new(move |result| {

@@ -59,7 +59,7 @@ use crate::files::snapshot::SnapshotDir;
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::extension::{self, ExtensionKeys};
-use crate::log::batch::{self, Effect, EncodedWrite, Replacement, Sync, Write};
+use crate::log::batch::{self, Effect, EncodedWrite, Replacement, SyncNeed, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{ByteRanges, Chunk, EntryCache};
 use crate::log::group_commit::{Committed, GroupCommit, Reserved, Submission};
@@ -271,7 +271,7 @@ impl RaftLog {
 
     /// Makes all earlier writes of the store durable, whatever the fsync policy.
     pub(crate) fn sync(&self) -> Result<()> {
-        self.commits.barrier(Sync::Force)
+        self.commits.barrier(SyncNeed::Force)
     }
 
     /// Waits until all published writes of the group are durable and acknowledged.
@@ -306,7 +306,7 @@ impl RaftLog {
     /// Waits until all earlier writes of the store are acknowledged, without a further sync.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn wait_for_earlier_writes(&self) -> Result<()> {
-        self.commits.barrier(Sync::No)
+        self.commits.barrier(SyncNeed::No)
     }
 
     /// Fails if the group has been destroyed, or the store is poisoned.
@@ -574,7 +574,7 @@ impl RaftLog {
         };
 
         debug_assert!(
-            replaced_file.is_none() || encoded.sync == Sync::Force,
+            replaced_file.is_none() || encoded.sync == SyncNeed::Force,
             "a snapshot file is replaced by a synced write only"
         );
         replaced_file

@@ -68,7 +68,7 @@ impl RaftStore {
     /// # Errors
     /// [`ErrorKind::Failed`]: this sync or an earlier write has failed, and the store is poisoned.
     pub fn sync(&self) -> Result<()> {
-        self.inner.commits.barrier(batch::Sync::Force)
+        self.inner.commits.barrier(batch::SyncNeed::Force)
     }
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be opened
@@ -110,7 +110,7 @@ impl RaftStore {
 
         // Another handle may have written after the sync, and been dropped since.
         if inner.commits.stats().writes != synced_writes {
-            inner.commits.barrier(batch::Sync::Force)?;
+            inner.commits.barrier(batch::SyncNeed::Force)?;
         }
 
         // The reclaimer writes too, and no write may follow the flush.

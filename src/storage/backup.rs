@@ -23,7 +23,7 @@ use crate::files::fs::{
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
-use crate::log::batch::Sync;
+use crate::log::batch::SyncNeed;
 use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
 use crate::rocks::offline;
@@ -192,7 +192,7 @@ impl RaftStore {
         let _reservation = self.reserve_space(dir)?;
 
         // Read the sync marker before the copy, so that it covers no write that the copy lacks.
-        self.inner.commits.barrier(Sync::Force)?;
+        self.inner.commits.barrier(SyncNeed::Force)?;
         let marker_record = self.inner.db.wal.synced()?;
 
         // Keep the store from deleting snapshot files that the copied records refer to.

@@ -4,7 +4,7 @@
 
 use super::{RaftMachineStorage, RaftStore, StoreInner};
 use crate::error::{Error, Result};
-use crate::log::batch::Sync;
+use crate::log::batch::SyncNeed;
 use crate::log::metadata;
 
 /// The exclusive ownership of some column families of the application.
@@ -140,6 +140,6 @@ impl StoreInner {
         }
 
         // All these writes are now queued. Wait for them, without asking for a sync.
-        self.commits.barrier(Sync::No)
+        self.commits.barrier(SyncNeed::No)
     }
 }

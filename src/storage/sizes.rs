@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use super::RaftStore;
 use crate::error::Result;
 use crate::files::fs::files_len;
-use crate::log::batch::Sync;
+use crate::log::batch::SyncNeed;
 use crate::log::recovery;
 use crate::rocks::space::rule::BulkWrite;
 
@@ -108,7 +108,7 @@ impl RaftStore {
     /// - [`ErrorKind::Failed`](crate::ErrorKind::Failed): a read, write or sync has failed.
     pub fn compact_family(&self, family: &str) -> Result<()> {
         // Wait for the queued writes, so that the compaction covers their deletions.
-        self.inner.commits.barrier(Sync::Force)?;
+        self.inner.commits.barrier(SyncNeed::Force)?;
         self.inner.db.compact_application(family)
     }
 

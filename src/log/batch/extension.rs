@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use super::{
-    AppendedRun, Effect, EncodedWrite, INDEX_MAX, Sync, Write, has_same_term_and_vote,
+    AppendedRun, Effect, EncodedWrite, INDEX_MAX, SyncNeed, Write, has_same_term_and_vote,
     is_conf_change,
 };
 use crate::format::keys::Meta;
@@ -197,7 +197,7 @@ pub(crate) fn encode(
     Some(EncodedWrite {
         changes: Arc::new(changes.finish()),
         // Entries always need this sync, so `must_sync` adds nothing.
-        sync: Sync::ByPolicy,
+        sync: SyncNeed::ByPolicy,
         is_empty: false,
         unchanged_up_to,
         effect: Effect::Extend {

@@ -22,7 +22,7 @@ use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::ExtensionKeys;
-use crate::log::batch::{self, EncodedWrite, Sync, Write};
+use crate::log::batch::{self, EncodedWrite, SyncNeed, Write};
 use crate::log::group_commit::{GroupCommit, Reserved, Submission};
 use crate::rocks::db::Db;
 
@@ -50,7 +50,7 @@ pub(crate) struct MultiGroupWrite<'a> {
     /// The encoded changes of all parts, including the destructions.
     changes: Vec<Arc<EncodedBatch>>,
     /// The strongest sync that any part needs.
-    sync: Sync,
+    sync: SyncNeed,
 }
 
 /// A validated and encoded write to one of the groups.
@@ -130,7 +130,7 @@ impl<'a> MultiGroupWrite<'a> {
             parts: Vec::with_capacity(parts.len()),
             destroyed_ids: Vec::new(),
             changes: Vec::with_capacity(parts.len()),
-            sync: Sync::No,
+            sync: SyncNeed::No,
         };
         db.wal.check_poison().map_err(events::store_batch_refused)?;
 
@@ -207,7 +207,7 @@ impl<'a> MultiGroupWrite<'a> {
         self.destroyed_ids.push(group);
 
         // The snapshot files are deleted afterwards, so the write must be durable (invariant 4).
-        self.sync = Sync::Force;
+        self.sync = SyncNeed::Force;
 
         if let Some(log) = log
             && let Some(position) = self.position_of(log)
