@@ -144,6 +144,20 @@ impl ExtentBuilder {
         self.extent.bytes += bytes;
         full_extent
     }
+
+    /// Returns the last extent, after all puts of `change` were pushed.
+    #[inline]
+    fn finish(self, change: &EntryChange) -> Extent {
+        debug_assert_eq!(self.extent.end, change.indexes.end);
+
+        // An append also stores the last index of the log. Its last extent can thus be *open*: it
+        // ends at that index, and can grow without a new record.
+        let is_open = matches!(change.op, EntryOp::Append { .. });
+        Extent {
+            is_open,
+            ..self.extent
+        }
+    }
 }
 
 impl Segments {
@@ -192,40 +206,26 @@ impl Segments {
             // `rest` is the part of the batch that has not been added to `out` yet.
             let mut rest = out.begin(batch);
             for change in batch.entries() {
-                let EntryChange {
-                    group,
-                    ref indexes,
-                    op,
-                    ..
-                } = *change;
+                let group = change.group;
 
-                // An append also stores the last index of the log. Its last extent can thus be
-                // *open*: it ends at that index, and can grow without a new record.
-                let is_open = matches!(op, EntryOp::Append { .. });
-
-                // Add the batch up to the end of this change, and collect its entries in extents.
-                let mut builder = ExtentBuilder::new(indexes.start, segment);
+                // Add the batch up to the end of this change, and divide its puts into extents.
+                // Each full extent enters the map at once, and the last one stays in the builder.
+                let mut builder = ExtentBuilder::new(change.indexes.start, segment);
                 out.add_through(&mut rest, change, segment, |record_len| {
                     if let Some(full_extent) = builder.push(record_len) {
                         map.insert(group, full_extent, &mut edits);
                     }
                 });
 
-                match op {
+                match change.op {
                     EntryOp::Append { .. } | EntryOp::Put { .. } => {
-                        debug_assert_eq!(builder.extent.end, indexes.end);
-                        map.insert(
-                            group,
-                            Extent {
-                                is_open,
-                                ..builder.extent
-                            },
-                            &mut edits,
-                        );
+                        map.insert(group, builder.finish(change), &mut edits);
                     }
-                    EntryOp::Delete => map.remove(group, indexes, &mut edits),
+                    EntryOp::Delete => map.remove(group, &change.indexes, &mut edits),
                     EntryOp::Close => map.close(group, &mut edits),
                 }
+
+                // Most appends only extend an open extent, which changes no record of the map.
                 if !edits.is_empty() {
                     self.encode_edits(change, segment, &mut edits, out)?;
                 }

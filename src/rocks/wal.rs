@@ -239,26 +239,11 @@ impl Writer<'_> {
         }
 
         wal.count_write(&batch, len, range_deletions);
-
-        // The crate `rust-rocksdb` takes the batch by reference, and `rocksdb` by value.
-        #[cfg(rust_rocksdb)]
-        let batch = &batch;
-        let mut result = wal.families.rocks.write_opt(batch, &wal.write_options);
-        if result.is_ok() {
+        let result = wal.pass_to_kernel(batch, len, || {
             if let Some(segments) = segments {
                 segments.states.update(batches);
             }
-            // Pass the write to the kernel, so that it survives the end of the process. With
-            // `manual_wal_flush`, RocksDB has only buffered it. The store's own database has this
-            // option, and a borrowed one may have it.
-            let sync = false;
-            result = wal.families.rocks.flush_wal(sync);
-        }
-        if result.is_ok()
-            && let Some(owned) = &wal.owned
-        {
-            owned.length.lock().add(wal.switches(), len);
-        }
+        });
 
         // Tell the reclaimer that there may be disk space to free.
         if deletes_entries || deletes_records {
@@ -371,6 +356,32 @@ impl Wal {
 
         if self.compactions.is_running() {
             self.sync_before_awaited_flush()?;
+        }
+        Ok(())
+    }
+
+    /// Writes a batch of `len` bytes to RocksDB, and passes it on to the kernel, so that it survives
+    /// the end of the process. Calls `on_readable` in between, as soon as reads can find the batch.
+    #[inline]
+    fn pass_to_kernel(
+        &self,
+        batch: WriteBatch,
+        len: u64,
+        on_readable: impl FnOnce(),
+    ) -> std::result::Result<(), rocksdb::Error> {
+        // The crate `rust-rocksdb` takes the batch by reference, and `rocksdb` by value.
+        #[cfg(rust_rocksdb)]
+        let batch = &batch;
+        self.families.rocks.write_opt(batch, &self.write_options)?;
+        on_readable();
+
+        // With `manual_wal_flush`, RocksDB has only buffered the batch. The store's own database
+        // has this option, and a borrowed one may have it.
+        let sync = false;
+        self.families.rocks.flush_wal(sync)?;
+
+        if let Some(owned) = &self.owned {
+            owned.length.lock().add(self.switches(), len);
         }
         Ok(())
     }
