@@ -117,23 +117,43 @@ impl NodeSpace {
             state.discard_unrequested_snapshot()?;
         }
 
-        let can_lead = self.has_space_to_lead(raft, state)?;
-        if self.download_backoff.is_waiting() {
-            // The node has dropped a snapshot. This report keeps the leader from sending it again.
-            self.set_free(raft, SpaceFor::Votes);
-        } else if can_lead {
-            self.set_free(raft, SpaceFor::Proposals);
+        let free = self.find_free(raft, state)?;
+        self.set_free(raft, free);
+
+        // Forget the refused writes that fit again.
+        if free >= SpaceFor::Entries {
+            self.refused_entry_bytes = 0;
+        }
+        if free == SpaceFor::Proposals {
             self.refused_proposal_bytes = 0;
-            self.refused_entry_bytes = 0;
             self.full_ticks = 0;
-        } else if fits(state.check_space_or_reclaim(BulkWrite::Entries, self.refused_entry_bytes))?
-        {
-            self.set_free(raft, SpaceFor::Entries);
-            self.refused_entry_bytes = 0;
-        } else {
-            self.set_free(raft, SpaceFor::Votes);
         }
         Ok(())
+    }
+
+    /// Returns the writes for which the node has space now. May compact the log.
+    fn find_free(
+        &self,
+        raft: &Raft<RaftMachineStorage>,
+        state: &mut AppliedState<impl StateMachine>,
+    ) -> Result<SpaceFor> {
+        // This check comes first even during a back-off, because its compaction can free the space
+        // that ends the back-off.
+        let can_lead = self.has_space_to_lead(raft, state)?;
+
+        // The node has dropped a snapshot. This report keeps the leader from sending it again.
+        if self.download_backoff.is_waiting() {
+            return Ok(SpaceFor::Votes);
+        }
+        if can_lead {
+            return Ok(SpaceFor::Proposals);
+        }
+
+        let check = state.check_space_or_reclaim(BulkWrite::Entries, self.refused_entry_bytes);
+        if fits(check)? {
+            return Ok(SpaceFor::Entries);
+        }
+        Ok(SpaceFor::Votes)
     }
 
     /// Returns whether the node has the space for the work of a leader: for proposals, for the
