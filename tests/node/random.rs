@@ -60,8 +60,9 @@ const CLOCK: u64 = 1_800_000_000_000_000;
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds of `make test`. One of them has rows, and one has pauses.
 const BRIEF_ROUND: [u64; 4] = [1, 7, 30, 2146];
-/// The seeds of `make check`. Three of them have rows, and one has the default sizes.
-const THOROUGH_ROUND: [u64; 12] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058];
+/// The seeds of `make check`. Three of them have rows, and one has the default sizes. In the last
+/// one, three followers restart about ten times during their transfers.
+const THOROUGH_ROUND: [u64; 13] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058, 11705];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The entries that one digest covers.
@@ -502,7 +503,7 @@ impl Run {
 
         let payload = self.cluster.shared.payload.borrow();
         let state_bytes = (self.cluster.setup.ballast)(0) + self.long_len as u64;
-        let bytes_max = 3 * payload.distinct_bytes + 4 * state_bytes;
+        let bytes_max = 2 * payload.distinct_bytes + 4 * state_bytes;
         assert!(
             payload.sent_bytes <= bytes_max,
             "{} bytes were sent for {}",

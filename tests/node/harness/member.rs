@@ -219,6 +219,7 @@ impl Member {
         match started {
             Some(Ok(running)) => {
                 self.shared.history().check_start(id, running.raw().store());
+                self.shared.payload.borrow_mut().record_start(id);
                 self.running = Some(running);
                 self.checked_index = None;
             }

@@ -45,36 +45,64 @@ pub struct Traffic {
     pub peak_queue_bytes: u64,
 }
 
+/// An entry, a chunk or a whole snapshot, as it is sent to one node in one term.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    to: u64,
+    term: u64,
+    name: String,
+    is_chunk: bool,
+}
+
 /// The bytes of commands and snapshots in messages, with and without repetitions.
+///
+/// A node that restarts has lost its incomplete snapshot, and needs the same chunks again. One copy
+/// of each therefore counts in neither sum. Any further copy is a repetition.
 #[derive(Default)]
 pub struct Payload {
     pub sent_bytes: u64,
     pub distinct_bytes: u64,
-    /// The names of the entries, chunks and whole snapshots, with their receiver and term.
-    known: BTreeSet<(u64, u64, String)>,
+    known: BTreeSet<Part>,
+    /// The known chunks that were not sent since the last start of their receiver.
+    lost_chunks: BTreeSet<Part>,
 }
 
 impl Payload {
     pub fn record(&mut self, envelope: &Envelope) {
         let message = envelope.message();
-        let mut add = |name: String, len: usize| {
-            self.sent_bytes += len as u64;
-            if self.known.insert((message.to, message.term, name)) {
-                self.distinct_bytes += len as u64;
-            }
+        let part = |name| Part {
+            to: message.to,
+            term: message.term,
+            name,
+            is_chunk: is_chunk(envelope),
         };
 
         if envelope.is_snapshot() {
             // The text of a chunk's envelope names its snapshot and range.
             let snapshot = message.get_snapshot();
-            add(
-                format!("{envelope:?} {}", snapshot.get_metadata().index),
-                snapshot.data.len(),
-            );
+            let name = format!("{envelope:?} {}", snapshot.get_metadata().index);
+            self.add(part(name), snapshot.data.len());
         } else if message.get_msg_type() == MessageType::MsgAppend {
             for entry in &message.entries {
-                add(entry.index.to_string(), entry.data.len());
+                self.add(part(entry.index.to_string()), entry.data.len());
             }
+        }
+    }
+
+    pub fn record_start(&mut self, id: u64) {
+        let known = self.known.iter();
+        let chunks = known.filter(|part| part.to == id && part.is_chunk);
+        self.lost_chunks.extend(chunks.cloned());
+    }
+
+    fn add(&mut self, part: Part, len: usize) {
+        if self.lost_chunks.remove(&part) {
+            return;
+        }
+
+        self.sent_bytes += len as u64;
+        if self.known.insert(part) {
+            self.distinct_bytes += len as u64;
         }
     }
 }
