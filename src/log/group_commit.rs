@@ -836,4 +836,78 @@ mod tests {
         queue.close();
         committer.join().unwrap().unwrap();
     }
+
+    /// A journal that fails each write with changes, and ends a sync on a signal.
+    struct FailingJournal {
+        sync_began: Sender<()>,
+        sync_may_end: sync::Mutex<Receiver<()>>,
+    }
+
+    impl Journal for FailingJournal {
+        type Changes = ();
+        type Error = &'static str;
+
+        fn write(&self, _: &[()]) -> std::result::Result<(), &'static str> {
+            Err("cause")
+        }
+
+        fn sync(&self) -> std::result::Result<(), &'static str> {
+            self.sync_began.send(()).unwrap();
+            self.sync_may_end.lock().recv().unwrap();
+            Ok(())
+        }
+
+        fn refusal(&self) -> &'static str {
+            "refusal"
+        }
+
+        fn pause(&self, _: u32) -> Wait {
+            Wait::End
+        }
+    }
+
+    /// The sync itself succeeds, but nothing is acknowledged after a failure (invariant 5).
+    #[test]
+    fn inline_commit_fails_if_another_write_fails_during_its_sync() {
+        let (sync_began, has_sync_begun) = channel();
+        let (end_sync, sync_may_end) = channel();
+        let journal = FailingJournal {
+            sync_began,
+            sync_may_end: sync::Mutex::new(sync_may_end),
+        };
+        let limits = Limits {
+            bytes_max: 100,
+            merge_bytes_max: 100,
+        };
+        let queue = Arc::new(CommitQueue::new(journal, limits));
+        let size = Size {
+            bytes: 1,
+            is_bounded: true,
+        };
+
+        let inline_queue = Arc::clone(&queue);
+        let inline_commit = thread::spawn(move || {
+            inline_queue.reserve(size).unwrap();
+            inline_queue.commit(Request {
+                changes: None,
+                size,
+                sync: true,
+                caller: Caller::Waits,
+            })
+        });
+        has_sync_begun.recv().unwrap();
+
+        let failing = Request {
+            changes: Some(()),
+            size,
+            sync: false,
+            caller: Caller::Writes,
+        };
+        queue.reserve(size).unwrap();
+        let ticket = queue.enqueue(failing, Box::new(drop)).ok().unwrap();
+        assert!(!queue.wait_written(ticket));
+
+        end_sync.send(()).unwrap();
+        assert_eq!(inline_commit.join().unwrap(), Err("refusal"));
+    }
 }
