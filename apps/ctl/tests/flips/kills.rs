@@ -39,7 +39,7 @@ fn assert_repeatable(part: Part, group: u64) {
     let repaired = corrupt.copy();
     repaired.assert_repairs_without_loss();
 
-    for file_number in (newest_file(&corrupt) + 1..=newest_file(&repaired)).step_by(3) {
+    for file_number in newest_file(&corrupt) + 1..=newest_file(&repaired) {
         let store = corrupt.copy();
         kill_repair_at(&store, file_number);
 

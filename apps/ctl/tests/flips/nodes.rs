@@ -57,6 +57,28 @@ fn missing_file_next_to_an_unlisted_one_has_no_repair() {
     store.assert_has_no_repair("no other copy");
 }
 
+/// The MANIFEST ends with two copies of its first record, of which the earlier has a wrong checksum.
+#[test]
+fn missing_file_next_to_a_hole_in_the_manifest_has_no_repair() {
+    let [store] = make_members(0, &Rows);
+    store.flip(Missing, 0, 250);
+
+    let db_dir = store.path.join("db");
+    let current = std::fs::read_to_string(db_dir.join("CURRENT")).unwrap();
+    let path = db_dir.join(current.trim());
+    let mut manifest = std::fs::read(&path).unwrap();
+
+    // The header of a record has a checksum of 4 bytes, a length of 2 bytes, and a type.
+    let record_len = 7 + usize::from(u16::from_le_bytes([manifest[4], manifest[5]]));
+    let hole = manifest.len();
+    manifest.extend_from_within(..record_len);
+    manifest.extend_from_within(..record_len);
+    manifest[hole] ^= 1;
+    std::fs::write(&path, manifest).unwrap();
+
+    store.assert_has_no_repair("no other copy");
+}
+
 #[test]
 fn blocks_that_the_snapshot_covers_are_dropped() {
     assert_each_is_repaired(&List::INLINE, &[(Block, &[340]), (Block, &[205, 299])]);
