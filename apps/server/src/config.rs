@@ -76,8 +76,8 @@ pub struct Config {
     #[arg(long)]
     pub alone_when_removed: bool,
 
-    /// Replace the lost cluster CLUSTER by a new one, which has the data of the node ID
-    #[arg(long, value_name = "CLUSTER/ID", value_parser = survivor)]
+    /// Replace the lost cluster CLUSTER by a new one, which has the data of the node NUMBER
+    #[arg(long, value_name = "CLUSTER/NUMBER", value_parser = survivor)]
     pub force_new_cluster: Option<String>,
 
     /// When an acknowledged write survives a power failure

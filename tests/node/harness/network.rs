@@ -89,6 +89,7 @@ impl Payload {
         }
     }
 
+    /// Notes that the node `id` has started, and so has none of the chunks that were sent to it.
     pub fn record_start(&mut self, id: u64) {
         let known = self.known.iter();
         let chunks = known.filter(|part| part.to == id && part.is_chunk);

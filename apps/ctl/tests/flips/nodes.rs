@@ -57,7 +57,7 @@ fn missing_file_next_to_an_unlisted_one_has_no_repair() {
     store.assert_has_no_repair("no other copy");
 }
 
-/// The MANIFEST ends with two copies of its first record, of which the earlier has a wrong checksum.
+/// A hole is a corrupt record before a valid one. Here both are copies of the first record.
 #[test]
 fn missing_file_next_to_a_hole_in_the_manifest_has_no_repair() {
     let [store] = make_members(0, &Rows);
