@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{env, fs, io};
 
 /// The directory of the bindings of the fork `rust-rocksdb`. The application's replacement of librocksdb-sys
-/// reports it (docs/guide/dependencies.md).
+/// reports it (docs/store/dependencies.md).
 const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
 fn main() {
@@ -106,7 +106,7 @@ fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
     })
 }
 
-/// Returns `raw_node` for `guide/raw-node.md`.
+/// Returns `raw_node` for `store/raw-node.md`.
 fn module_name(page: &str) -> String {
     let name = Path::new(page).file_stem().unwrap_or_default();
     name.to_string_lossy().replace('-', "_")

@@ -35,7 +35,7 @@ const FLAG_LZ4: u8 = 2;
 /// The group and index of a record.
 type Place = (u64, u64);
 
-/// Replaces the checksum by a valid one (`docs/internals/format.md`), which random input almost
+/// Replaces the checksum by a valid one (`docs/store/format.md`), which random input almost
 /// never has.
 fn seal((group, index): Place, bytes: &[u8]) -> Option<Vec<u8>> {
     let (envelope, payload) = bytes.split_first_chunk::<ENVELOPE_LEN>()?;

@@ -9,7 +9,7 @@
 //! state in memory. Plain appends skip the draft; see [`extension`].
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
-//! docs/internals/testing.md.
+//! docs/store/testing.md.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
 //! truncation, entries, hard state, commit index, configuration and applied index, created

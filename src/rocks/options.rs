@@ -116,7 +116,7 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     rocks.set_compression_type(DBCompressionType::None);
 
     // Recycling requires the mode `PointInTime`, which silently drops all records after corruption.
-    // The checks of the open detect that loss (docs/internals/integrity.md).
+    // The checks of the open detect that loss (docs/store/integrity.md).
     if options.recycle_wal {
         rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         rocks.set_recycle_log_file_num(RECYCLED_WALS_MAX);

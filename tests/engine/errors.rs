@@ -1,4 +1,4 @@
-//! Compares `docs/reference/errors.md` with a table made of one example of each error.
+//! Compares `docs/store/errors.md` with a table made of one example of each error.
 //!
 //! `UPDATE_EXPECT=1 cargo test --test engine errors` updates the file.
 
@@ -155,7 +155,7 @@ fn error_table_matches_the_errors() {
         .count();
     assert_eq!(covered_variants.len(), variants, "a variant has no example");
 
-    expect_file!["../../docs/reference/errors.md"].assert_eq(&table);
+    expect_file!["../../docs/store/errors.md"].assert_eq(&table);
 }
 
 /// A text is one line in lower case, except for proper names, and has no full stop.

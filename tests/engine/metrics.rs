@@ -278,7 +278,7 @@ fn memory(recorded: &Recorded) {
 
 #[test]
 fn reference_page_lists_every_metric() {
-    let guide = include_str!("../../docs/reference/metrics.md");
+    let guide = include_str!("../../docs/store/metrics.md");
     for &metric in METRICS.iter().chain(NODE_METRICS) {
         let named = format!("`{}`", metric.name);
         let mut rows = guide.lines().filter(|line| line.starts_with('|'));

@@ -121,7 +121,7 @@ fn keys_hold_the_state_in_a_borrowed_database() {
 }
 
 /// An append that raises the commit index writes 68 more bytes in group 0, and 98 more in other
-/// groups, whose keys are longer. `docs/internals/format.md` cites these figures.
+/// groups, whose keys are longer. `docs/store/format.md` cites these figures.
 #[test]
 fn new_commit_index_costs_two_records_in_the_wal() {
     let dir = scratch().unwrap();

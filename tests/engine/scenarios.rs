@@ -1,5 +1,5 @@
 //! Scenarios that storage layers under raft-rs often get wrong. Those with failing I/O or a full
-//! disk are in `tests/faults/`; docs/internals/testing.md lists all.
+//! disk are in `tests/faults/`; docs/store/testing.md lists all.
 
 pub mod cluster;
 mod crash_states;

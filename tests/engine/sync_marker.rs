@@ -511,7 +511,7 @@ fn open_refuses_a_marker_without_its_database() {
     );
 }
 
-/// Writes the marker with which a creation begins, in the layout of `docs/internals/format.md`.
+/// Writes the marker with which a creation begins, in the layout of `docs/store/format.md`.
 fn write_marker_of_creation(dir: &Path) {
     // The magic bytes and format version 7, then zeros for the store id and the database id.
     let mut slot = [&b"RRSYNC\0\x07"[..], &[0; 16 + 36]].concat();

@@ -333,7 +333,7 @@ fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
 /// Returns the last sequence number that a sync has covered, according to the sync marker.
 fn synced_sequence(store: &Path) -> u64 {
     let marker = std::fs::read(sync_marker_file(store)).unwrap();
-    // Each slot of 4096 bytes has a sequence number at offset 68 (docs/internals/format.md).
+    // Each slot of 4096 bytes has a sequence number at offset 68 (docs/store/format.md).
     let sequence = |slot: &[u8]| u64::from_be_bytes(slot[68..76].try_into().unwrap());
     marker.chunks(4096).map(sequence).max().unwrap()
 }

@@ -751,7 +751,7 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
     });
 }
 
-/// The reserve is enlarged for a write of 64 MiB, as docs/guide/sizing.md advises. An open on a
+/// The reserve is enlarged for a write of 64 MiB, as docs/store/sizing.md advises. An open on a
 /// full disk must then be able to flush the whole WAL.
 #[test]
 fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
@@ -1014,7 +1014,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     );
 }
 
-/// The disk has the size that docs/guide/sizing.md asks for: twice the logs, eight memtables
+/// The disk has the size that docs/store/sizing.md asks for: twice the logs, eight memtables
 /// and the reserve.
 #[test]
 fn sliding_logs_fit_the_documented_disk() {

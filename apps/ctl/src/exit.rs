@@ -48,7 +48,7 @@ Exit codes for running clusters:
   8  timed out; the outcome is unknown
 
 inspect, verify, dump and doctor do not modify the store.
-docs/guide/repair.md in the crate raft-rocks explains each finding.";
+docs/store/repair.md in the crate raft-rocks explains each finding.";
 
 impl Exit {
     /// Returns the exit code for an error that ended the tool.

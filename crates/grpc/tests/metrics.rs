@@ -26,7 +26,7 @@ raft_rocks_testkit::private_mounts!();
 
 const ALERTS: &str = include_str!("../../../deploy/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../deploy/grafana.json");
-const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
+const REFERENCE: &str = include_str!("../../../docs/store/metrics.md");
 
 /// The words of PromQL, and the names that Prometheus adds.
 const PROMQL: &str = "avg by histogram_quantile increase instance job label_values max \
@@ -227,7 +227,7 @@ fn each_alert_links_to_a_section_of_the_book() {
         let (_, rest) = alert.split_once("runbook: ").unwrap();
         let link = rest.lines().next().unwrap();
         let (page, anchor) = link.split_once('#').unwrap();
-        assert!(page.starts_with("docs/guide/"), "{link}");
+        assert!(page.starts_with("docs/"), "{link}");
 
         let text = std::fs::read_to_string(root.join(page)).unwrap();
         let headings = text.lines().filter_map(|line| line.strip_prefix("##"));

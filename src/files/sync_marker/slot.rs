@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(MarkerRecord::newest(&[0; FILE_LEN]), None);
     }
 
-    /// `docs/internals/format.md` shows the same bytes.
+    /// `docs/store/format.md` shows the same bytes.
     #[test]
     fn encode_returns_documented_bytes() {
         let record = MarkerRecord {

@@ -21,7 +21,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 ///
 /// Synced edits that became corrupt later look like a torn write. The plan therefore allows the cut
 /// only if the SST files of the remaining edits and the WALs together have all writes
-/// (docs/internals/integrity.md).
+/// (docs/store/integrity.md).
 pub(crate) struct Manifest {
     pub path: PathBuf,
     /// The length of the file in bytes.

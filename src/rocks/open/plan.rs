@@ -1,7 +1,7 @@
 //! The second step of an open: decides whether the inspected store may open, and with which changes
 //! to its files. This module does no I/O.
 //!
-//! The checks look for losses that RocksDB's recovery would hide. docs/internals/integrity.md gives
+//! The checks look for losses that RocksDB's recovery would hide. docs/store/integrity.md gives
 //! the reason for each check.
 //!
 //! The [parent module](super) defines sequence numbers, edits, cuts and orphans. A *hole* is an

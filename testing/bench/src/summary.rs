@@ -15,9 +15,9 @@ use crate::contenders::System::{
     RaftRocksQuick, RocksdbTuned, RocksdbUntuned, RocksdbUntunedBatch,
 };
 
-const RESULTS: &str = "docs/reference/benchmark.json";
+const RESULTS: &str = "docs/store/benchmark.json";
 const PLOT: &str = "docs/images/benchmark.svg";
-const DOCUMENTS: [&str; 1] = ["docs/reference/performance.md"];
+const DOCUMENTS: [&str; 1] = ["docs/store/performance.md"];
 
 /// A generated part of a document begins with this and its name, and ends with [`END`].
 const START: &str = "<!-- benchmark: ";

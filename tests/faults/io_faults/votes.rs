@@ -7,7 +7,7 @@ use super::run::{Left, run};
 use super::{shim, vote};
 use crate::io_shim::{Case, Fault, Point, Shim};
 
-/// Scenario 3 of docs/internals/testing.md: a node neither sends a vote that it could not sync, nor
+/// Scenario 3 of docs/store/testing.md: a node neither sends a vote that it could not sync, nor
 /// votes twice in a term.
 #[test]
 fn vote_is_neither_sent_nor_repeated_after_a_failed_sync() {

@@ -6,7 +6,7 @@ use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 use serde_json::{Value, json};
 
-/// The kind of a finding. Names are stable; `docs/guide/repair.md` explains each.
+/// The kind of a finding. Names are stable; `docs/store/repair.md` explains each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     AcknowledgedWritesLost,

@@ -17,7 +17,7 @@ use crate::directory::check_destination;
 use crate::exit::Failure;
 
 /// The remedy for a source that cannot be imported.
-pub const REPLACE: &str = "replace the node instead of importing it (docs/guide/migration.md)";
+pub const REPLACE: &str = "replace the node instead of importing it (docs/store/migration.md)";
 
 #[derive(Args)]
 pub struct Paths {

@@ -366,7 +366,7 @@ fn import_drops_a_torn_write_only_on_request() {
     let report = places.imported(LAYOUT, &format!("{WHOLE} --accept-torn-tail"));
 
     expect![[r#"
-        raft-rocks-ctl: the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog are no complete write; if the node was killed or lost power, add --accept-torn-tail; otherwise the file is corrupt: replace the node instead of importing it (docs/guide/migration.md)
+        raft-rocks-ctl: the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog are no complete write; if the node was killed or lost power, add --accept-torn-tail; otherwise the file is corrupt: replace the node instead of importing it (docs/store/migration.md)
         raft-rocks-ctl: dropped the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog
     "#]].assert_eq(&(refusal + &report));
     assert_eq!(stored_hard_state(&places, 3).term, 19);
@@ -385,7 +385,7 @@ fn import_refuses_a_batch_with_another_compression() {
     fs::write(&file, bytes).unwrap();
 
     expect![[r#"
-        raft-rocks-ctl: region 3: reading entry 1: the files contradict each other; replace the node instead of importing it (docs/guide/migration.md)
+        raft-rocks-ctl: region 3: reading entry 1: the files contradict each other; replace the node instead of importing it (docs/store/migration.md)
     "#]].assert_eq(&places.refusal(LAYOUT, WHOLE));
 }
 

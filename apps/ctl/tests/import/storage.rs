@@ -1,4 +1,4 @@
-//! The function of `docs/guide/migration.md` that copies any `raft::Storage`.
+//! The function of `docs/store/migration.md` that copies any `raft::Storage`.
 
 use fastrand::Rng;
 use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -12,7 +12,7 @@ use crate::recipe::copy;
 
 #[test]
 fn migration_page_shows_the_tested_copy() {
-    let page = include_str!("../../../../docs/guide/migration.md");
+    let page = include_str!("../../../../docs/store/migration.md");
     assert!(page.contains(include_str!("recipe.rs")));
 }
 
