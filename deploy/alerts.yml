@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no majority of the nodes responds, so the cluster serves no requests"
           description: Start the nodes. If a majority is lost permanently, use a remaining node or a backup.
-          runbook: docs/store/backups.md#loss-of-the-majority
+          runbook: docs/cluster/cluster-backups.md#loss-of-the-majority
 
       - alert: RaftRocksNoLeader
         expr: raft_rocks_grpc_without_leader > 0
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node does not respond"
           description: Read its log. Replace the node if it cannot return.
-          runbook: docs/store/operations.md#replacement-of-a-node
+          runbook: docs/cluster/cluster-operations.md#replacement-of-a-node
 
       - alert: RaftRocksNodeNotRunning
         # A node has no role before it joins, and the role 0 after its stop.
@@ -47,7 +47,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the member with the Raft id {{ $labels.member }} is {{ $value }} entries behind the leader"
           description: Check whether the node runs, and whether its disk and its network are fast enough.
-          runbook: docs/store/operations.md#slow-members
+          runbook: docs/cluster/cluster-operations.md#slow-members
 
       - alert: RaftRocksWritesFail
         expr: rate(raft_rocks_grpc_proposal_seconds_count{kind="failed"}[5m]) > 0
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: proposals fail or have unknown outcomes"
           description: Look for changes of the leader and for slow disks on the dashboard.
-          runbook: docs/store/operations.md#status
+          runbook: docs/cluster/cluster-operations.md#status
 
       - alert: RaftRocksDiskStalled
         expr: raft_rocks_grpc_disk_wait_seconds >= 1
@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node has been waiting for its disk or its state machine for {{ $value }} s"
           description: Read the kernel log and check the disk. Also look for long queries and restores.
-          runbook: docs/store/operations.md#slow-members
+          runbook: docs/cluster/cluster-operations.md#slow-members
 
       - alert: RaftRocksSnapshotsFail
         expr: max_over_time(raft_rocks_grpc_members_awaiting_snapshot[2m]) > 0
@@ -74,7 +74,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} members keep waiting for a snapshot"
           description: Read the node's log. Sender and receiver each need free space for a copy of the data.
-          runbook: docs/store/operations.md#slow-members
+          runbook: docs/cluster/cluster-operations.md#slow-members
 
       - alert: RaftRocksStateTooLarge
         expr: raft_rocks_grpc_state_too_large > 0
@@ -83,7 +83,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the data is almost too large for a snapshot"
           description: Enlarge the disks or delete rows. Sender and receiver each need free space for a copy of the data.
-          runbook: docs/store/sizing.md#data-of-the-application
+          runbook: docs/cluster/cluster-sizing.md#disk-space-for-rows
 
       - alert: RaftRocksDiskSlow
         expr: histogram_quantile(0.99, rate(raft_rocks_sync_seconds_bucket[5m])) > 0.25
@@ -92,7 +92,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: syncs of the disk take up to {{ $value }} s"
           description: Find other programs that use the disk, or use a faster one. Long syncs cause elections.
-          runbook: docs/store/sizing.md#timeouts
+          runbook: docs/cluster/cluster-sizing.md#timeouts
 
       - alert: RaftRocksDiskSpaceLow
         expr: raft_rocks_grpc_disk_free_bytes < raft_rocks_grpc_data_bytes
@@ -119,7 +119,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the disk is too full for proposals, although the log is compacted"
           description: Free space or enlarge the disk. The node then continues without a restart.
-          runbook: docs/store/operations.md#full-disk
+          runbook: docs/cluster/cluster-operations.md#full-disk
 
       - alert: RaftRocksStoreCorrupt
         # The range bridges the restarts of a node that keeps stopping on the corrupt data.
@@ -129,7 +129,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the store is corrupt"
           description: Check its disk. If the others have a leader, stop the node, move its directory aside and start it again.
-          runbook: docs/store/operations.md#replacement-of-a-node
+          runbook: docs/cluster/cluster-operations.md#replacement-of-a-node
 
       - alert: RaftRocksNodesDiffer
         expr: raft_rocks_grpc_differing_members > 0
@@ -138,7 +138,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} other members have another state"
           description: Find the wrong node by its data, stop it, move its directory aside and start it again.
-          runbook: docs/store/operations.md#replicas-that-differ
+          runbook: docs/cluster/cluster-operations.md#replicas-that-differ
 
       - alert: RaftRocksCertificateExpires
         # Lower the limit if certificates are valid for less than a month.
