@@ -7,8 +7,6 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 use syn::{Attribute, ImplItem, Item, Meta, UseTree};
 
-use super::ready;
-
 /// A path as written, and its line.
 #[derive(PartialEq)]
 pub struct Name {
@@ -30,14 +28,6 @@ pub struct Source {
     pub imports: Vec<Import>,
     /// Paths in the code, also within macro calls.
     pub names: Vec<Name>,
-    /// The names of the called methods. Those within macro calls are among the `names`.
-    pub methods: Vec<Name>,
-    /// The lines that may call `RawNode::ready`.
-    pub ready_calls: Vec<usize>,
-    /// Traits implemented here.
-    pub traits: Vec<Name>,
-    /// The types and variants of struct expressions.
-    pub constructed: Vec<Name>,
     pub blocks: Vec<(String, Source)>,
     /// `mod name;`, with the path of its `#[path]` attribute.
     pub files: Vec<(String, Option<String>)>,
@@ -149,29 +139,6 @@ impl Visit<'_> for Source {
         self.add_use(&[], &item.tree);
     }
 
-    fn visit_item_impl(&mut self, item: &syn::ItemImpl) {
-        if let Some((path, _)) = &item.trait_ {
-            self.traits.push(name_of(path));
-        }
-        visit::visit_item_impl(self, item);
-    }
-
-    fn visit_expr_struct(&mut self, expression: &syn::ExprStruct) {
-        self.constructed.push(name_of(&expression.path));
-        visit::visit_expr_struct(self, expression);
-    }
-
-    fn visit_expr_method_call(&mut self, call: &syn::ExprMethodCall) {
-        self.methods.push(name_of(&call.method.clone().into()));
-        self.ready_calls.extend(ready::in_method_call(call));
-        visit::visit_expr_method_call(self, call);
-    }
-
-    fn visit_expr_path(&mut self, path: &syn::ExprPath) {
-        self.ready_calls.extend(ready::in_path(path));
-        visit::visit_expr_path(self, path);
-    }
-
     fn visit_path(&mut self, path: &syn::Path) {
         self.names.push(name_of(path));
         visit::visit_path(self, path);
@@ -180,8 +147,6 @@ impl Visit<'_> for Source {
     fn visit_macro(&mut self, call: &syn::Macro) {
         self.visit_path(&call.path);
         self.add_tokens(call.tokens.clone());
-        self.ready_calls
-            .extend(ready::in_tokens(call.tokens.clone()));
     }
 
     // Neither `#[path]` nor `pub(in path)` is an import.
