@@ -114,6 +114,8 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets --features tools,metrics $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features of gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, services without hidden items" cargo clippy --package raft-rocks-server --package raft-rocks-locks $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, default tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-nemesis $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
