@@ -17,8 +17,8 @@ LOCKED := $(if $(CI),--locked)
 # The `default-members` of Cargo.toml, which need neither gRPC nor the server.
 ENGINE := --features tools,metrics $(LOCKED)
 # All other packages.
-REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-crash raft-rocks-demo \
-	raft-rocks-memstorage raft-rocks-node-nemesis raft-rocks-testkit raft-storage-conformance)
+REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-chaos \
+	raft-rocks-memstorage raft-rocks-testkit raft-storage-conformance)
 # raft-rs supports one codec per build, so the crates for embedders are checked a second time with prost.
 # That build also covers `multi-threaded-cf`, with which an application changes the types of `rocksdb`.
 ENGINE_PROST := --package raft-rocks --package raft-storage-conformance --package raft-rocks-memstorage \
@@ -40,7 +40,7 @@ endif
 SKIP_BRIEF := --skip ::brief
 CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test
 # A test among the targets makes cargo choose the features of `make test`.
-BUILD_ENGINE_PROGRAM := $(STAGE) "build" cargo build $(ENGINE) --test demo --bin
+BUILD_CRASH_PROGRAM := $(STAGE) "build" cargo build $(ENGINE) --test demo --bin raft-rocks-crash
 CRASH_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-crash
 VOLUME_DIR := $(CARGO_TARGET_DIR)/bench/volume
 WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
@@ -62,8 +62,9 @@ help:
 
 ##@ For users
 
+# Without the feature `tools`, testing/chaos has only the demo. The dependencies keep the features of `make test`.
 demo: setup ## Runs three processes on DurableNode under load, with kills and a joining node, and checks their data
-	@$(BUILD_ENGINE_PROGRAM) raft-rocks-demo --bin replicated-map
+	@$(STAGE) "build" cargo build --features metrics $(LOCKED) --test demo --bin raft-rocks-demo --bin replicated-map
 	@$(STAGE) "demo: a replicated map under load and kills" $(CARGO_TARGET_DIR)/debug/raft-rocks-demo
 
 test: setup ## Tests the store, DurableNode, the conformance suite, the MemStorage interface and the demo
@@ -76,7 +77,7 @@ test-rest: setup ## Tests all other crates: the gRPC runtime and its nemesis, th
 
 crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power cuts and full disks; CRASH_ROUNDS (160) scales it
 	@scripts/setup crash
-	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
+	@$(BUILD_CRASH_PROGRAM)
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
 nemesis: setup ## Checks clusters of DurableNode, of RawNode and of the gRPC runtime for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
@@ -91,7 +92,7 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 	@$(STAGE) "comparison" $(WITH_VOLUME) $(CARGO_TARGET_DIR)/release/raft-rocks-bench compare $(if $(VOLUME),--volume-dir $(VOLUME_DIR)) $(COMPARE)
 
 loads: setup ## Measures the gRPC runtime in three processes, also after a kill of the leader; LOADS passes flags (--help)
-	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-loads --package raft-rocks-testkit --bin raft-rocks-loads
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-grpc-testing --bin raft-rocks-loads
 	@$(STAGE) "loads" $(CARGO_TARGET_DIR)/release/raft-rocks-loads $(LOADS)
 
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
@@ -115,7 +116,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features of gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, services without hidden items" cargo clippy --package raft-rocks-server --package raft-rocks-locks $(LOCKED) -- -D warnings
-	@$(STAGE) "lints, default tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-nemesis $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, default tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-testing $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
@@ -141,14 +142,14 @@ models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults
 powercuts: export RAFT_ROCKS_FORBID_SKIPS := true
 powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a control on each (needs root)
 	@scripts/setup mounts
-	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
+	@$(BUILD_CRASH_PROGRAM)
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
 		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
 
 cachecuts: setup ## Checks IMAGES (600) power cuts of a disk with a volatile cache on ext4 and xfs, with a control on each (needs root and FUSE)
 	@scripts/setup crash
-	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
+	@$(BUILD_CRASH_PROGRAM)
 	@$(STAGE) "power cuts with a volatile cache" $(CRASH_PROGRAM) --part "volatile cache" --rounds $(IMAGES) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/cache
 
 openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; CRASH_ROUNDS (160) scales it

@@ -65,6 +65,21 @@ pub fn free_address() -> io::Result<SocketAddr> {
     BLOCKS.lock().assign(&PORTS)
 }
 
+/// Returns `count` results of [`free_address`] as text.
+///
+/// # Errors
+/// Those of [`free_address`].
+pub fn free_addresses(count: usize) -> io::Result<Vec<String>> {
+    (0..count)
+        .map(|_| Ok(free_address()?.to_string()))
+        .collect()
+}
+
+/// Returns the variables that give the guide's transport the addresses of the nodes from 1 on.
+pub fn address_variables(addresses: &[String]) -> impl Iterator<Item = (String, &String)> {
+    (1..).map(|id| format!("NODE_{id}")).zip(addresses)
+}
+
 /// Binds without listening: a process that another thread is starting inherits the socket until it
 /// executes its program, and the port of an inherited listener would still be in use.
 fn is_free(address: SocketAddr) -> io::Result<bool> {

@@ -1,7 +1,6 @@
 //! Processes that take requests on their standard input, for the demo and the nemesis.
 
 use std::io::{self, BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::{self, JoinHandle};
 
@@ -65,32 +64,4 @@ impl Drop for Process {
     fn drop(&mut self) {
         drop(self.kill().and_then(|()| self.wait()));
     }
-}
-
-/// Returns distinct loopback addresses that are likely to stay free while their nodes are down.
-pub fn free_addresses(count: usize) -> io::Result<Vec<String>> {
-    // Linux has all of 127.0.0.0/8, so concurrent clusters need not share an IP address.
-    let ip = if cfg!(target_os = "linux") {
-        Ipv4Addr::new(127, fastrand::u8(1..), fastrand::u8(..), 1)
-    } else {
-        Ipv4Addr::LOCALHOST
-    };
-
-    // These ports are below those of outgoing connections.
-    let ports = fastrand::u16(2_000..9_000)..10_000;
-    let listeners = ports.flat_map(|port| TcpListener::bind((ip, port)));
-    let mut addresses = Vec::new();
-    for listener in listeners.take(count) {
-        addresses.push(listener.local_addr()?.to_string());
-    }
-
-    if addresses.len() < count {
-        return Err(io::ErrorKind::AddrNotAvailable.into());
-    }
-    Ok(addresses)
-}
-
-/// Returns the variables that give the guide's transport the addresses of the nodes from 1 on.
-pub fn address_variables(addresses: &[String]) -> impl Iterator<Item = (String, &String)> {
-    (1..).map(|id| format!("NODE_{id}")).zip(addresses)
 }

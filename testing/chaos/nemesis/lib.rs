@@ -5,7 +5,7 @@
 //! of this program that runs a `node`: a `DurableNode`, eight plain `RawNode`s on one store, or,
 //! with the feature `grpc`, the gRPC runtime. Only the last kind needs the `network` and the
 //! `operator`. `run` puts these parts together, and the `campaign` repeats that with further seeds.
-#![cfg(target_os = "linux")]
+#![cfg(all(target_os = "linux", feature = "tools"))]
 
 mod background;
 mod campaign;

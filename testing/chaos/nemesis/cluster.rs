@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
-use raft_rocks_demo::free_addresses;
 use raft_rocks_testkit::DEADLINE;
+use raft_rocks_testkit::free_addresses;
 
 use crate::history::{History, SUCCESSES_MIN};
 use crate::member::{Member, ids};

@@ -10,9 +10,8 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use raft_rocks_demo::Process;
 use raft_rocks_testkit::environment::seed;
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{Process, until_blocking};
 
 use self::support::{command, has_images, lasting_dir, output_of, total};
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::{Condvar, Mutex};
+use raft_rocks_testkit::free_address;
 
 use crate::protocol::SENDER_OFFSET;
 
@@ -74,7 +75,7 @@ enum Verdict {
 impl Network {
     /// Opens a relay to the node `receiver`, which listens at `target`. Returns its address.
     pub fn open(&self, receiver: u64, target: SocketAddr) -> io::Result<SocketAddr> {
-        let listener = TcpListener::bind((target.ip(), 0))?;
+        let listener = TcpListener::bind(free_address()?)?;
         let relay = listener.local_addr()?;
         self.redirect(relay, target);
 

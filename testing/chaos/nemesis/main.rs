@@ -5,7 +5,7 @@ raft_rocks_testkit::private_mounts!();
 
 #[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {
-    raft_rocks_node_nemesis::main()
+    raft_rocks_nemesis::main()
 }
 
 #[cfg(not(target_os = "linux"))]

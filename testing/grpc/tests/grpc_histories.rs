@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-#[path = "../../tests/support/mod.rs"]
+#[path = "../../chaos/tests/support/mod.rs"]
 mod support;
 
 use std::path::Path;

@@ -15,7 +15,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use raft_rocks_demo::{Process, address_variables};
+use raft_rocks_testkit::{Process, address_variables};
 
 use crate::history::History;
 use crate::protocol::{

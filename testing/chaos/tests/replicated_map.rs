@@ -5,8 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 
-use raft_rocks_demo::{Process, address_variables, free_addresses};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{Process, address_variables, free_addresses, until_blocking};
 
 struct Node {
     process: Process,

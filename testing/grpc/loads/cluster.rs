@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread::sleep;
 use std::time::Duration;
 
-use raft_rocks_demo::Process;
+use raft_rocks_testkit::Process;
 use serde::de::DeserializeOwned;
 
 use crate::Result;

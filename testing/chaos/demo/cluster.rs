@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use raft_rocks_demo::{Process, address_variables, free_addresses};
+use raft_rocks_testkit::{Process, address_variables, free_addresses};
 
 use crate::ledger::Ledger;
 
