@@ -10,19 +10,23 @@ mod grpc;
 mod guide;
 mod machines;
 mod raw;
-mod slow_syncs;
 
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
 use raft_rocks::node::MachineResult;
+use raft_rocks_testkit::slow_syncs;
 
 use self::common::{emit, report};
 use self::durable::Server;
 use self::machines::{InMemory, InStore};
 use self::raw::RawServer;
 use crate::protocol::{Event, Kind, Settings};
+
+// An image in memory syncs so fast that a power cut rarely finds a write that is submitted on a
+// majority, but not durable yet.
+slow_syncs!();
 
 /// Runs a node until it is killed or fails.
 pub fn main(settings: &str) -> ExitCode {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft_rocks::node::{Context, RowMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
+use raft_rocks_testkit::slow_syncs;
 use tokio::runtime::{Builder, Handle};
 
 use crate::Result;
@@ -19,6 +20,8 @@ const COMMAND_BYTES: usize = 128;
 /// With this many keys, the rows take 16 MiB.
 const KEYS: u64 = 1 << 17;
 const WORKER_THREADS: usize = 2;
+
+slow_syncs!();
 
 /// Stores each command under its first 8 bytes, and returns those.
 struct Values;
@@ -39,7 +42,7 @@ impl RowMachine for Values {
 
 /// Runs the node until its input ends.
 pub fn serve(settings: Settings) -> Result<()> {
-    system::delay_syncs(settings.load.sync_delay());
+    slow_syncs::delay_by(settings.load.sync_delay());
     let runtime = Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .enable_all()

@@ -8,13 +8,13 @@ use std::time::Instant;
 use raft_rocks::node::{DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId};
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
+use raft_rocks_testkit::slow_syncs;
 
 use super::common::{
     TICK, configure, emit, reads_locally, receive_until, report, report_digests, store_options,
 };
 use super::guide::{self, Input};
 use super::machines::{Registers, decode_row, encode_command};
-use super::slow_syncs;
 use crate::protocol::{
     Control, Event, KEYS, Register, Replica, Request, Response, Settings, Start,
 };

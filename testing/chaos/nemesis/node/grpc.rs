@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use raft_rocks::node::MachineResult;
 use raft_rocks_grpc::{Consistency, Error, ErrorKind, NewMember, Node, Options};
+use raft_rocks_testkit::slow_syncs;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::sleep;
 
@@ -18,7 +19,6 @@ use super::common::{
     TICK, configure, emit, may_be_full_disk, reads_locally, report_digests, store_options,
 };
 use super::machines::{InMemory, InStore, Registers, decode_row, encode_command};
-use super::slow_syncs;
 use crate::certificates;
 use crate::protocol::{
     Admin, EXIT_CORRUPT, EXIT_REMOVED, EXIT_SHUT_DOWN, EXIT_STORAGE_FULL, Event, KEYS, Register,

@@ -1,9 +1,6 @@
-//! The counters of this process, and the delay in its syncs.
+//! The counters of this process.
 
-use std::sync::OnceLock;
-use std::time::Duration;
-
-use nix::libc::{self, c_int, c_long, socklen_t};
+use nix::libc::{self, c_int, socklen_t};
 use nix::time::ClockId;
 
 use crate::Result;
@@ -11,8 +8,6 @@ use crate::load::Costs;
 
 /// The words of `struct tcp_info` up to `tcpi_data_segs_out`, which the crate `libc` lacks.
 const TCP_INFO_WORDS: usize = 40;
-
-static SYNC_DELAY: OnceLock<Duration> = OnceLock::new();
 
 /// Returns the CPU time of the process, and the packets that its open sockets have sent.
 pub fn costs() -> Result<Costs> {
@@ -44,20 +39,4 @@ fn sent_packets(descriptor: c_int) -> u32 {
 
     let [.., data_segments] = words;
     data_segments
-}
-
-/// Delays each later sync. Concurrent syncs overlap, as on a network volume.
-pub fn delay_syncs(delay: Duration) {
-    SYNC_DELAY.get_or_init(|| delay);
-}
-
-/// Takes the place of the C library's function, with which RocksDB syncs its WAL.
-#[expect(
-    unsafe_code,
-    reason = "the signature is that of libc, and has no pointer"
-)]
-#[unsafe(no_mangle)]
-extern "C" fn fdatasync(descriptor: c_int) -> c_int {
-    std::thread::sleep(SYNC_DELAY.get().copied().unwrap_or_default());
-    unsafe { libc::syscall(libc::SYS_fdatasync, c_long::from(descriptor)) as c_int }
 }
