@@ -7,8 +7,9 @@ use anyhow::Result;
 use fastrand::Rng;
 use raft_rocks::raft::eraftpb::Entry;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_bench::harness::{median, take_turns};
+use raft_rocks_bench::harness::take_turns;
 use raft_rocks_bench::machine::cpu_time;
+use raft_rocks_bench::statistics::median;
 use tempfile::TempDir;
 
 use crate::args::TurnArgs;

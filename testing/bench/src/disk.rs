@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-use crate::harness::{idle, join, median, percentile};
+use crate::harness::{idle, join};
+use crate::statistics::{median, percentile};
 
 const PAGE_BYTES: usize = 4096;
 /// The unit in which `stat` counts the blocks of a file.

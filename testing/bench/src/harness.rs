@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
+use crate::statistics::{median, percentile, range};
+
 /// The samples of one contender in one scenario.
 #[derive(Debug, Default)]
 pub struct Samples {
@@ -59,24 +61,6 @@ impl Samples {
     }
 }
 
-/// Returns a percentile of sorted values by nearest rank; 0 without values.
-pub fn percentile(ordered: &[f64], percent: usize) -> f64 {
-    let rank = (ordered.len() * percent).div_ceil(100).max(1) - 1;
-    ordered.get(rank).copied().unwrap_or_default()
-}
-
-/// Returns the median.
-pub fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_unstable_by(f64::total_cmp);
-    percentile(&values, 50)
-}
-
-/// Returns the lowest and the highest value.
-pub fn range(mut values: Vec<f64>) -> [f64; 2] {
-    values.sort_unstable_by(f64::total_cmp);
-    [0, 100].map(|percent| percentile(&values, percent))
-}
-
 /// Waits without load on the disk. The sync budget of a shared disk recovers with time alone.
 pub fn idle(duration: Duration) {
     let (_sender, receiver) = mpsc::channel::<()>();
@@ -119,16 +103,6 @@ pub fn join<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn percentile_returns_nearest_rank() {
-        let values: Vec<f64> = (1..=200).map(f64::from).collect();
-        assert_eq!(percentile(&values, 0), 1.0);
-        assert_eq!(percentile(&values, 50), 100.0);
-        assert_eq!(percentile(&values, 99), 198.0);
-        assert_eq!(percentile(&[7.0], 99), 7.0);
-        assert_eq!(percentile(&[], 50), 0.0);
-    }
 
     /// The median latencies of the three turns are 1.5, 0.5 and 1 microseconds.
     #[test]

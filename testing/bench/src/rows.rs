@@ -15,8 +15,8 @@ use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, Outcome,
 use raft_rocks::rocksdb::{self, AsColumnFamilyRef, DB, IteratorMode, PrefixRange, WriteBatch};
 use raft_rocks::{RaftMachineStorage, Row, StoreOptions};
 use raft_rocks_bench::disk::bytes_passed_to_write;
-use raft_rocks_bench::harness::median;
 use raft_rocks_bench::machine::cpu_time;
+use raft_rocks_bench::statistics::median;
 
 const ROWS: &str = "rows";
 const JOBS: &str = "jobs";

@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Parser};
-use raft_rocks_bench::harness::{idle, percentile, take_turns};
+use raft_rocks_bench::harness::{idle, take_turns};
 use raft_rocks_bench::machine::file_system;
+use raft_rocks_bench::statistics::percentile;
 use serde::{Deserialize, Serialize};
 
 use self::figures::Figures;

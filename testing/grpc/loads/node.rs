@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use raft_rocks::node::{Context, RowMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
 use raft_rocks_testkit::slow_syncs;
+use raft_rocks_testkit::statistics::percentile;
 use tokio::runtime::{Builder, Handle};
 
 use crate::Result;
@@ -85,8 +86,8 @@ struct Host {
 
 #[derive(Default)]
 struct Results {
-    /// The latency of each successful request.
-    latencies: Vec<Duration>,
+    /// The latency of each successful request, in seconds.
+    latencies: Vec<f64>,
     last_success: Option<Instant>,
     longest_pause: Duration,
     failures: u64,
@@ -95,7 +96,7 @@ struct Results {
 
 impl Results {
     fn add_success(&mut self, begin: Instant) {
-        self.latencies.push(begin.elapsed());
+        self.latencies.push(begin.elapsed().as_secs_f64());
         self.end_pause();
     }
 
@@ -104,11 +105,6 @@ impl Results {
         if let Some(last) = self.last_success.replace(now) {
             self.longest_pause = self.longest_pause.max(now - last);
         }
-    }
-
-    fn latency_at(&self, percent: usize) -> Duration {
-        let position = self.latencies.len() * percent / 100;
-        self.latencies.get(position).copied().unwrap_or_default()
     }
 }
 
@@ -201,14 +197,15 @@ impl Host {
         let time = begin.elapsed();
         let after = system::costs()?;
 
-        results.latencies.sort_unstable();
+        results.latencies.sort_unstable_by(f64::total_cmp);
+        let latency_at = |percent| Duration::from_secs_f64(percentile(&results.latencies, percent));
         Ok(Measurement {
             time,
             successes: results.latencies.len() as u64,
             failures: results.failures,
             wrong_outputs: results.wrong_outputs,
-            p50: results.latency_at(50),
-            p99: results.latency_at(99),
+            p50: latency_at(50),
+            p99: latency_at(99),
             pause: results.longest_pause,
             costs: Costs {
                 cpu_time: after.cpu_time - before.cpu_time,

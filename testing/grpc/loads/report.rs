@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
+use raft_rocks_testkit::statistics::median;
 
 use crate::Result;
 use crate::cluster::measure;
@@ -114,11 +115,6 @@ fn print_row(
 ) {
     let cells = String::from_iter(cells.into_iter().map(|cell| format!("{cell:>11}")));
     println!("{load:14}{build:9}{cells}{longest_pause:>15}{failures:>14}");
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_unstable_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 fn millis(time: Duration) -> f64 {

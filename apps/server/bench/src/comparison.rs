@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::time::ClockId;
 use raft_rocks_bench::disk::Pace;
-use raft_rocks_bench::harness::{Samples, median, take_turns};
+use raft_rocks_bench::harness::{Samples, take_turns};
+use raft_rocks_bench::statistics::median;
 use raft_rocks_server::testing::Process;
 use tokio::runtime::Runtime;
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use openraft_0_10::storage::{IOFlushed, LogState, RaftLogStorage, RaftLogStorageExt};
 use openraft_0_10::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use raft_rocks_openraft::raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_testkit::statistics::median;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -115,11 +116,6 @@ impl Measured {
     }
 }
 
-fn median(bursts: &mut [[f64; 2]], column: usize) -> f64 {
-    bursts.sort_by(|a, b| a[column].total_cmp(&b[column]));
-    bursts[bursts.len() / 2][column]
-}
-
 #[test]
 #[ignore = "a measurement"]
 fn cluster_is_measured_with_and_without_pipelined_appends() {
@@ -132,9 +128,9 @@ fn cluster_is_measured_with_and_without_pipelined_appends() {
                 results[0].1.push(pipelined.burst(clients).await);
                 results[1].1.push(waiting.burst(clients).await);
             }
-            for (name, mut bursts) in results {
-                let rate = median(&mut bursts, 0);
-                let syncs = median(&mut bursts, 1);
+            for (name, bursts) in results {
+                let rate = median(bursts.iter().map(|[rate, _]| *rate).collect());
+                let syncs = median(bursts.iter().map(|[_, syncs]| *syncs).collect());
                 println!(
                     "{clients} clients, {name}: {rate:.0} writes/s, {syncs:.3} syncs per write"
                 );

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use raft_rocks_bench::disk::Pace;
-use raft_rocks_bench::harness::{Samples, median, take_turns};
+use raft_rocks_bench::harness::{Samples, take_turns};
+use raft_rocks_bench::statistics::median;
 use tempfile::TempDir;
 
 use super::run::{Run, Scenario};

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use raft_rocks_bench::disk::{self, settled};
-use raft_rocks_bench::harness::{median, timed};
+use raft_rocks_bench::harness::timed;
 use raft_rocks_bench::machine::cpu_time;
+use raft_rocks_bench::statistics::median;
 
 use super::run::{Run, Scenario};
 use crate::contenders::{self, Contender, Setup, Store};

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use raft_rocks_bench::harness::{median, range, take_turns, timed};
+use raft_rocks_bench::harness::{take_turns, timed};
+use raft_rocks_bench::statistics::{median, range};
 
 use super::run::{Run, Scenario};
 use crate::child::ENTRY_BYTES;

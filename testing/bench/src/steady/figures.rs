@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_rocks_bench::disk;
-use raft_rocks_bench::harness::percentile;
+use raft_rocks_bench::statistics::percentile;
 use serde::{Deserialize, Serialize};
 
 /// The named results of one run, in the order of the table.
