@@ -23,7 +23,7 @@ use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{ErrorKind, FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 #[allow(unused_imports, reason = "as the other helpers")]
 pub use raft_rocks_testkit::tamper;
-use raft_rocks_testkit::{settle, small_files};
+use raft_rocks_testkit::{copy_without_reserve, settle, small_files};
 
 /// Asserts that `result` is an error of this kind whose message contains `advice`.
 #[track_caller]
@@ -157,18 +157,7 @@ pub fn copy_live(store: &RaftStore, from: &Path, to: &Path) {
 
 /// Copies a closed store without its reserve.
 pub fn copy_store(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for file in std::fs::read_dir(from).unwrap().map(|file| file.unwrap()) {
-        let target = to.join(file.file_name());
-        if file.file_name() == "reserve" {
-            continue;
-        }
-        if file.file_type().unwrap().is_dir() {
-            copy_store(&file.path(), &target);
-        } else {
-            std::fs::copy(file.path(), target).unwrap();
-        }
-    }
+    copy_without_reserve(from, to).unwrap();
 }
 
 /// Makes the copied store in `root/store` use the copy of its separate WAL directory.

@@ -3,15 +3,14 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use fastrand::Rng;
 use nix::fcntl::posix_fallocate;
 use nix::sys::statvfs::statvfs;
 use raft_rocks::tools::View;
-use raft_rocks_testkit::Corruption;
 use raft_rocks_testkit::disk::{Disk, FileSystem};
+use raft_rocks_testkit::{Corruption, copy_without_reserve};
 
 use crate::protocol::GROUPS;
 
@@ -188,11 +187,8 @@ impl Volume {
     /// Copies a store that would otherwise end with its image.
     pub fn save(&self, to: &Path) -> Result<()> {
         if let Volume::Image(disk) = self {
-            let mut copy = Command::new("cp");
-            copy.args(["-a", "--sparse=always"])
-                .arg(disk.store())
-                .arg(to);
-            ensure!(copy.status()?.success(), "cannot create {}", to.display());
+            copy_without_reserve(&disk.store(), to)
+                .with_context(|| format!("cannot create {}", to.display()))?;
         }
         Ok(())
     }

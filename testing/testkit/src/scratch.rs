@@ -87,14 +87,30 @@ pub fn memory_dir() -> PathBuf {
 /// # Errors
 /// A file cannot be read or written.
 pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    copy_except(from, to, &[])
+}
+
+/// Copies a closed store without its reserve, which is large and has no data.
+///
+/// # Errors
+/// A file cannot be read or written.
+pub fn copy_without_reserve(from: &Path, to: &Path) -> io::Result<()> {
+    copy_except(from, to, &["reserve"])
+}
+
+fn copy_except(from: &Path, to: &Path, skipped_names: &[&str]) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
+        if skipped_names.iter().any(|name| entry.file_name() == *name) {
+            continue;
+        }
+
         let from = entry.path();
         let to = to.join(entry.file_name());
 
         let copied = if entry.file_type()?.is_dir() {
-            copy_dir(&from, &to)
+            copy_except(&from, &to, skipped_names)
         } else {
             fs::copy(from, to).map(drop)
         };

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use raft_rocks::RaftStore;
 use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
-use raft_rocks_testkit::small_files;
+use raft_rocks_testkit::{copy_dir, small_files};
 use serde_json::Value;
 
 // Some of the exit codes for closed stores.
@@ -201,15 +201,7 @@ pub fn flip_bit(path: &Path, place: usize) {
 }
 
 pub fn copy_store(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for file in fs::read_dir(from).unwrap().map(|file| file.unwrap()) {
-        let target = to.join(file.file_name());
-        if file.file_type().unwrap().is_dir() {
-            copy_store(&file.path(), &target);
-        } else {
-            fs::copy(file.path(), target).unwrap();
-        }
-    }
+    copy_dir(from, to).unwrap();
 }
 
 /// Returns every file and directory with its bytes and modification time.

@@ -3,12 +3,12 @@
 use std::net::TcpListener;
 
 use raft_rocks_grpc::{ErrorKind, Phase};
-use raft_rocks_testkit::until;
+use raft_rocks_testkit::{copy_dir, until};
 
 use crate::cluster::{Cluster, TICK, prepared, wait_for};
 use crate::logging::warning;
 use crate::operator::{
-    SHORT_TIMEOUT, assert_never, copy_dir, has, member, start_elsewhere, wait_for_stored_address,
+    SHORT_TIMEOUT, assert_never, has, member, start_elsewhere, wait_for_stored_address,
     wait_until_ready, write,
 };
 use crate::steady::{assert_fails, steady};
@@ -102,7 +102,7 @@ async fn original_is_refused_after_the_move_of_its_copy() {
     let mut cluster = prepared(2).formed().await;
     let original_options = cluster.options(2);
     cluster.kill(2).await;
-    copy_dir(&cluster.dir(2), &cluster.dir(9));
+    copy_dir(&cluster.dir(2), &cluster.dir(9)).unwrap();
     start_elsewhere(&mut cluster, 2)
         .await
         .confirm_move()
@@ -159,7 +159,7 @@ async fn copy_forces_a_separate_cluster_while_the_originals_run() {
     assert!(has(production.node(2), "common").await);
 
     production.kill(2).await;
-    copy_dir(&production.dir(2), &staging.dir(2));
+    copy_dir(&production.dir(2), &staging.dir(2)).unwrap();
     production.start(2).await;
 
     let forcing = staging.options(2).force_new_cluster(format!("{former}/2"));

@@ -1,7 +1,5 @@
 //! The steps and checks that the tests of starts and members share.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -139,11 +137,6 @@ pub fn is_caught_up(status: &Status, id: u64) -> bool {
 pub async fn assert_never<M>(node: &Node<M>, time: Duration, condition: impl Fn(&Status) -> bool) {
     let result = tokio::time::timeout(time, node.wait_for(condition)).await;
     assert!(result.is_err(), "{result:#?}");
-}
-
-pub fn copy_dir(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-R").args([from, to]).status();
-    assert!(status.unwrap().success());
 }
 
 /// Returns a file system that a test can fill, or reports a skip.

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use raft_rocks_grpc::{Error, ErrorKind, Node};
+use raft_rocks_testkit::copy_dir;
 
 use crate::cluster::{Cluster, prepared};
 use crate::machine::Counter;
-use crate::operator::{attempt_start, copy_dir, end_of, has, kill_all, wait_until_ready, write};
+use crate::operator::{attempt_start, end_of, has, kill_all, wait_until_ready, write};
 use crate::steady::{assert_fails, steady};
 
 fn snapshot_dir(cluster: &Cluster, number: u64) -> PathBuf {
@@ -15,7 +16,7 @@ fn snapshot_dir(cluster: &Cluster, number: u64) -> PathBuf {
 }
 
 fn take_snapshot(cluster: &Cluster, number: u64) {
-    copy_dir(&cluster.dir(number), &snapshot_dir(cluster, number));
+    copy_dir(&cluster.dir(number), &snapshot_dir(cluster, number)).unwrap();
 }
 
 fn restore_snapshot(cluster: &Cluster, number: u64) {
