@@ -4,14 +4,14 @@
 //!
 //! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (10), `RAFT_ROCKS_SEED` repeats a run.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::Path;
-use std::process::Stdio;
 
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
 use crate::process::{test_name, test_process};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::Process;
 use raft_rocks_testkit::environment::{seed, var};
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
@@ -50,15 +50,13 @@ fn child(dir: &Path) {
 
 /// Kills the child after some acknowledged writes, and returns their total number.
 fn run_and_kill(test: &str, dir: &Path, seed: u64, done: u64, random: &mut fastrand::Rng) -> u64 {
-    let mut child = test_process(test)
+    let mut command = test_process(test);
+    command
         .env(CHILD_DIR, dir)
         .env(CHILD_SEED, seed.to_string())
-        .env(CHILD_DONE, done.to_string())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+        .env(CHILD_DONE, done.to_string());
+    let (mut child, mut lines) = Process::with_lines(&mut command).unwrap();
 
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = done;
     let until = done + random.u64(1..40);
     while acknowledged < until {

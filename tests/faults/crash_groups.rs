@@ -3,15 +3,15 @@
 //!
 //! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (8), `RAFT_ROCKS_SEED` repeats a run.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::mpsc;
 
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
 use crate::process::{test_name, test_process};
 use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_testkit::Process;
 use raft_rocks_testkit::environment::{seed, var};
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
@@ -97,15 +97,13 @@ fn run_and_kill(
     random: &mut fastrand::Rng,
 ) -> Vec<u64> {
     let text: Vec<String> = done.iter().map(u64::to_string).collect();
-    let mut child = test_process(test)
+    let mut command = test_process(test);
+    command
         .env(CHILD_DIR, dir)
         .env(CHILD_SEED, seed.to_string())
-        .env(CHILD_DONE, text.join(" "))
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+        .env(CHILD_DONE, text.join(" "));
+    let (mut child, mut lines) = Process::with_lines(&mut command).unwrap();
 
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = done.to_vec();
     let mut take = |line: &str| {
         if let Some((group, done)) = parse(line) {

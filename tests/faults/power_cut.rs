@@ -20,10 +20,9 @@ mod recording;
 mod volatile_cache;
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
@@ -36,6 +35,7 @@ use raft::eraftpb::HardState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, SyncMarkerPolicy};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
+use raft_rocks_testkit::{OutputLines, Process, Signal};
 
 const CHILD: &str = "RAFT_ROCKS_CUT_CHILD";
 /// mkfs.xfs refuses less than 300 MiB.
@@ -461,38 +461,39 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
 
 /// The child process. The drop kills it, because its open files keep the disk mounted.
 struct Child {
-    process: std::process::Child,
+    process: Process,
+    lines: OutputLines,
     stderr: PathBuf,
 }
 
 impl Child {
     fn start(setup: &Setup, mut command: Command) -> Child {
         let stderr = setup.acknowledged.with_file_name("stderr");
-        let process = command
+        command
             .env(CHILD, setup.to_text())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(File::create(&stderr).unwrap())
-            .spawn()
-            .unwrap();
-        Child { process, stderr }
+            .stderr(File::create(&stderr).unwrap());
+
+        let (process, lines) = Process::with_lines(&mut command).unwrap();
+        Child {
+            process,
+            lines,
+            stderr,
+        }
     }
 
     /// Waits until the child asks for the power cut.
     fn wait_for_cut_request(&mut self) {
-        let mut lines = BufReader::new(self.process.stdout.take().unwrap()).lines();
-        let said = lines.any(|line| line.is_ok_and(|line| line.contains("cut me")));
+        let said = self
+            .lines
+            .any(|line| line.is_ok_and(|line| line.contains("cut me")));
         let stderr = || std::fs::read_to_string(&self.stderr).unwrap();
         assert!(said, "the child exited: {}", stderr());
     }
 
     /// Stops the child with SIGSTOP, and waits until the signal has taken effect.
     fn pause(&self) {
-        let pid = self.process.id().to_string();
-        let paused = Command::new("sh")
-            .args(["-c", "kill -s STOP $0", &pid])
-            .status();
-        assert!(paused.unwrap().success());
+        let pid = self.process.id();
+        self.process.signal(Signal::SIGSTOP).unwrap();
 
         // Linux gives the signal to one thread, and the others keep running while that one waits
         // for a disk. After the first thread has stopped, the others only complete their system
@@ -505,13 +506,6 @@ impl Child {
             let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
             threads.flatten().any(has_stopped).then_some(())
         });
-    }
-}
-
-impl Drop for Child {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use raft_rocks_testkit::{Process, address_variables};
@@ -303,7 +303,7 @@ impl Member {
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
         if let Some(running) = &self.state.lock().running {
-            kill(Pid::from_raw(running.process.id().try_into()?), signal)?;
+            running.process.signal(signal)?;
         }
         Ok(())
     }

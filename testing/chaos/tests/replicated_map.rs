@@ -3,13 +3,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::mpsc::{Receiver, channel};
 
-use raft_rocks_testkit::{Process, address_variables, free_addresses, until_blocking};
+use raft_rocks_testkit::{OutputLines, Process, address_variables, free_addresses, until_blocking};
 
 struct Node {
     process: Process,
-    output: Receiver<String>,
+    output: OutputLines,
 }
 
 impl Node {
@@ -21,8 +20,7 @@ impl Node {
             .envs(address_variables(addresses))
             .current_dir(dir);
 
-        let (sender, output) = channel();
-        let process = Process::spawn(&mut command, move |line| drop(sender.send(line))).unwrap();
+        let (process, output) = Process::with_lines(&mut command).unwrap();
         Node { process, output }
     }
 
@@ -34,8 +32,7 @@ impl Node {
         self.send(request);
         let prefix = format!("{request}: ");
         self.output
-            .iter()
-            .find_map(|line| Some(line.strip_prefix(&prefix)?.to_owned()))
+            .find_map(|line| Some(line.ok()?.strip_prefix(&prefix)?.to_owned()))
             .unwrap()
     }
 }

@@ -5,32 +5,28 @@
     reason = "a test may panic"
 )]
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::Command;
 
-use raft_rocks_testkit::{free_address, until_blocking};
+use raft_rocks_testkit::{OutputLines, Process, free_addresses, until_blocking};
 
 /// A running program, which a drop kills.
 struct Terminal {
-    process: Child,
-    output: BufReader<ChildStdout>,
+    process: Process,
+    output: OutputLines,
 }
 
 impl Terminal {
     fn open(command: &mut Command) -> Terminal {
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = command.spawn().unwrap();
-        let output = BufReader::new(process.stdout.take().unwrap());
+        let (process, output) = Process::with_lines(command).unwrap();
         Terminal { process, output }
     }
 
     fn ask(&mut self, request: &str) -> String {
-        writeln!(self.process.stdin.as_ref().unwrap(), "{request}").unwrap();
+        self.process.send(request).unwrap();
 
-        let mut response = String::new();
-        self.output.read_line(&mut response).unwrap();
-        print!("{request}: {response}");
-        response.trim().to_owned()
+        let response = self.output.next().unwrap().unwrap();
+        println!("{request}: {response}");
+        response
     }
 
     /// Repeats a request, because an election can make it fail.
@@ -40,22 +36,14 @@ impl Terminal {
     }
 
     fn press_ctrl_d(mut self) {
-        self.process.stdin.take();
         assert!(self.process.wait().unwrap().success());
-    }
-}
-
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
 #[test]
 fn three_processes_form_a_cluster_that_survives_a_kill() {
     let root = tempfile::tempdir().unwrap();
-    let seeds = [(); 3].map(|()| free_address().unwrap().to_string());
+    let seeds = free_addresses(3).unwrap();
     let start = |number: usize| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_key-value"));
         command.current_dir(&root).arg(format!("data/{number}"));

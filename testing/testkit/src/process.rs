@@ -1,8 +1,14 @@
-//! Processes that take requests on their standard input, for the demo and the nemesis.
+//! Child processes that end with their owner.
 
-use std::io::{self, BufRead, BufReader, Write};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::io::{self, BufRead, BufReader, Lines, Write};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::thread::{self, JoinHandle};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// The lines that a [`Process`] prints. Those from before a kill remain readable.
+pub type OutputLines = Lines<BufReader<ChildStdout>>;
 
 /// A child process. The drop kills it.
 pub struct Process {
@@ -11,20 +17,36 @@ pub struct Process {
 }
 
 impl Process {
+    /// Starts a program with the input and output that `command` names.
+    pub fn start(command: &mut Command) -> io::Result<Self> {
+        Ok(Process {
+            child: command.spawn()?,
+            reader: None,
+        })
+    }
+
+    /// Starts a program with pipes as its input and output, and returns the lines of the output.
+    pub fn with_lines(command: &mut Command) -> io::Result<(Self, OutputLines)> {
+        let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+
+        let output = process
+            .child
+            .stdout
+            .take()
+            .ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok((process, BufReader::new(output).lines()))
+    }
+
     /// Starts a program, and a thread that passes each line of its output to `on_line`.
     pub fn spawn(
         command: &mut Command,
         on_line: impl FnMut(String) + Send + 'static,
     ) -> io::Result<Self> {
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
+        let (mut process, lines) = Process::with_lines(command)?;
 
-        let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        let lines = BufReader::new(output).lines().map_while(Result::ok);
-        let reader = Some(thread::spawn(move || lines.for_each(on_line)));
-        Ok(Process { child, reader })
+        let lines = lines.map_while(Result::ok);
+        process.reader = Some(thread::spawn(move || lines.for_each(on_line)));
+        Ok(process)
     }
 
     /// Returns the process id.
@@ -43,12 +65,17 @@ impl Process {
         self.child.try_wait()
     }
 
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(kill(Pid::from_raw(self.id().cast_signed()), signal)?)
+    }
+
     /// Sends SIGKILL, and returns at once. The program completes at most its running system calls.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()
     }
 
-    /// Waits until the program has ended, and `on_line` has got its last line.
+    /// Closes the program's input. Waits until it has ended, and `on_line` has got its last line.
     pub fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait()?;
         if let Some(reader) = self.reader.take() {

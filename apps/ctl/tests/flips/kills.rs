@@ -5,6 +5,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use raft_rocks_testkit::Process;
+
 use crate::common;
 use crate::machines::{Rows, assert_restart, make_members};
 use crate::store::{Part, Store};
@@ -23,10 +25,10 @@ fn kill_repair_at(store: &Store, file_number: u64) {
     let mut tool = Command::new(env!("CARGO_BIN_EXE_raft-rocks-ctl"));
     tool.arg("repair").arg(&store.path).arg("--yes");
     tool.arg("--scratch").arg(store.scratch());
-    let mut child = tool.stdout(Stdio::null()).spawn().unwrap();
+    let mut child = Process::start(tool.stdout(Stdio::null())).unwrap();
 
     // The steps of a repair are shorter than the pauses of the test kit's waits.
-    while child.try_wait().unwrap().is_none() && newest_file(store) < file_number {
+    while child.exit_status().unwrap().is_none() && newest_file(store) < file_number {
         thread::yield_now();
     }
     child.kill().unwrap();

@@ -12,18 +12,16 @@ mod cluster;
 mod common;
 mod machines;
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Consistency, Options, Party};
-use raft_rocks_testkit::{DEADLINE, free_address, until};
+use raft_rocks_testkit::{DEADLINE, Process, Signal, free_address, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -474,24 +472,17 @@ async fn repair_copies_entries_from_node_without_leader() {
 
 /// A running `watch` command; the drop kills it.
 struct Watching {
-    child: Child,
+    child: Process,
     lines: tokio::sync::mpsc::UnboundedReceiver<String>,
 }
 
 impl Watching {
     fn start(node: &str) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_raft-rocks-ctl"))
-            .args(["watch", "--json", "--interval", "20", "--node", node])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let out = BufReader::new(child.stdout.take().unwrap());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-ctl"));
+        command.args(["watch", "--json", "--interval", "20", "--node", node]);
+
         let (sender, lines) = tokio::sync::mpsc::unbounded_channel();
-        std::thread::spawn(move || {
-            for line in out.lines() {
-                let _ = sender.send(line.unwrap());
-            }
-        });
+        let child = Process::spawn(&mut command, move |line| drop(sender.send(line))).unwrap();
         Watching { child, lines }
     }
 
@@ -507,13 +498,6 @@ impl Watching {
             }
         });
         seen.await.expect(what)
-    }
-}
-
-impl Drop for Watching {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -551,8 +535,7 @@ async fn watch_prints_changes_until_interrupted() {
     }
     watching.sees("a lag", lag).await;
 
-    let pid = Pid::from_raw(watching.child.id().cast_signed());
-    kill(pid, Signal::SIGINT).unwrap();
+    watching.child.signal(Signal::SIGINT).unwrap();
     let ended = tokio::task::spawn_blocking(move || watching.child.wait().unwrap().code());
     assert_eq!(ended.await.unwrap(), Some(0));
     cluster.kill(follower).await;

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use parking_lot::Mutex;
 use raft_rocks::RaftStore;
 use raft_rocks::node::MachineResult;
@@ -17,7 +15,7 @@ use raft_rocks_locks::client::{Client, Session};
 use raft_rocks_locks::proto::locks_client::LocksClient;
 use raft_rocks_locks::proto::request::Operation::{Acquire, Add, Release, Reset};
 use raft_rocks_locks::proto::{Empty, Item, Outcome};
-use raft_rocks_testkit::{free_address, scratch, until};
+use raft_rocks_testkit::{Process, Signal, free_addresses, scratch, until};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -26,7 +24,7 @@ const LONG_TTL: Duration = Duration::from_secs(600);
 
 /// The processes by their numbers. The drop kills them.
 struct Members {
-    processes: BTreeMap<u64, Child>,
+    processes: BTreeMap<u64, Process>,
     addresses: Vec<String>,
     root: PathBuf,
 }
@@ -35,7 +33,7 @@ impl Members {
     fn new(root: &Path) -> Self {
         Members {
             processes: BTreeMap::new(),
-            addresses: Vec::from_iter((0..3).map(|_| free_address().unwrap().to_string())),
+            addresses: free_addresses(3).unwrap(),
             root: root.to_owned(),
         }
     }
@@ -65,13 +63,13 @@ impl Members {
     }
 
     fn start(&mut self, number: u64, flags: &[&str]) {
-        let process = self.serve(number, flags).spawn().unwrap();
+        let process = Process::start(&mut self.serve(number, flags)).unwrap();
         self.processes.insert(number, process);
     }
 
     async fn stop(&mut self, number: u64, signal: Signal) {
         let mut process = self.processes.remove(&number).unwrap();
-        kill(Pid::from_raw(process.id().cast_signed()), signal).unwrap();
+        process.signal(signal).unwrap();
 
         let status = tokio::task::spawn_blocking(move || process.wait());
         assert_eq!(
@@ -106,15 +104,6 @@ impl Members {
         self.stop(number, Signal::SIGTERM).await;
         self.start(number, &["--as-version", version]);
         self.wait_until_ready(number).await;
-    }
-}
-
-impl Drop for Members {
-    fn drop(&mut self) {
-        for process in self.processes.values_mut() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
     }
 }
 

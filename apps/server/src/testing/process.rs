@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 pub use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -25,7 +25,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 /// A started process, which may have exited since. The drop kills it, and prints its output during
 /// a panic.
 pub struct Process {
-    child: Child,
+    child: raft_rocks_testkit::Process,
     log: PathBuf,
     /// The length of the log before this process.
     log_start: usize,
@@ -44,7 +44,7 @@ impl Process {
         let log_start = file.metadata()?.len() as usize;
 
         command.stdin(Stdio::null()).stdout(file.try_clone()?);
-        let child = command.stderr(file).spawn().map_err(|e| {
+        let child = raft_rocks_testkit::Process::start(command.stderr(file)).map_err(|e| {
             io::Error::new(
                 e.kind(),
                 format!("starting {:?}: {e}", command.get_program()),
@@ -67,7 +67,7 @@ impl Process {
     /// # Errors
     /// The process has exited.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        Ok(nix::sys::signal::kill(self.pid(), signal)?)
+        self.child.signal(signal)
     }
 
     /// Kills the process (SIGKILL) and waits for its exit.
@@ -79,7 +79,7 @@ impl Process {
 
     /// Returns the exit status of a process that has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().ok().flatten()
+        self.child.exit_status().ok().flatten()
     }
 
     /// Waits until the process exits by itself.

@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::task::Poll;
@@ -23,6 +23,7 @@ use fastrand::Rng;
 use log::{Entry, Leader, Log, LogId, State};
 use process::{test_name, test_process};
 use raft_rocks_openraft::raft_rocks::StoreOptions;
+use raft_rocks_testkit::Process;
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use tempfile::TempDir;
@@ -254,16 +255,13 @@ impl Place {
     }
 
     /// Starts a child after `done` writes, and ends it after some reports.
-    fn crash(&mut self, mut child: Command, done: u64, random: &mut Rng) -> Acknowledged {
-        let mut child = child
+    fn crash(&mut self, mut command: Command, done: u64, random: &mut Rng) -> Acknowledged {
+        command
             .env(CHILD_DIR, self.dir())
             .env(CHILD_DONE, done.to_string())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+            .stderr(Stdio::null());
+        let (mut child, lines) = Process::with_lines(&mut command).unwrap();
 
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut numbers = lines.filter_map(|line| number_in(&line.ok()?));
         let reports = random.usize(1..60);
         let reported: Vec<u64> = numbers.by_ref().take(reports).collect();
