@@ -70,23 +70,6 @@ pub struct TurnArgs {
     pub seed: u64,
 }
 
-/// Arguments of `groups`.
-#[derive(Args)]
-pub struct GroupsArgs {
-    /// Directory for the stores; all files are removed afterwards
-    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
-    pub dir: PathBuf,
-
-    /// Numbers of groups
-    #[arg(
-        long,
-        value_name = "N",
-        value_delimiter = ',',
-        default_value = "1000,4000"
-    )]
-    pub groups: Vec<u64>,
-}
-
 /// Arguments of `soak`.
 #[derive(Args)]
 pub struct SoakArgs {

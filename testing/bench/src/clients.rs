@@ -48,7 +48,6 @@ impl Model {
                 2..,
             ) => Some(Model::Rounds),
             (System::RawAppend | System::RawOverwrite, 2..) => None,
-            (System::MemStorage | System::RaftRocksBudget, _) => None,
             (System::RaftRocks | System::RaftRocksPlain | System::RaftEngineWriter, 2..) => {
                 Some(Model::Poller)
             }

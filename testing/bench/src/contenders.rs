@@ -35,8 +35,6 @@ pub enum System {
     RaftRocksQuick,
     /// This project without recycled WALs.
     RaftRocksPlain,
-    /// This project with one `MemoryBudget` for several stores.
-    RaftRocksBudget,
     /// The `raft-engine` crate with a thread per group.
     RaftEngine,
     /// `raft-engine` with one writer thread for all groups, as in TiKV.
@@ -57,8 +55,6 @@ pub enum System {
     RawAppend,
     /// The same bytes and fdatasync on a preallocated file.
     RawOverwrite,
-    /// `MemStorage` of raft-rs.
-    MemStorage,
 }
 
 /// A store; systems that differ only in their clients share one.
@@ -100,7 +96,6 @@ impl System {
             System::RaftRocksBatch => "raft-rocks-batch",
             System::RaftRocksQuick => "raft-rocks-quick",
             System::RaftRocksPlain => "raft-rocks-plain",
-            System::RaftRocksBudget => "raft-rocks-budget",
             System::RaftEngine => "raft-engine",
             System::RaftEngineWriter => "raft-engine-writer",
             System::RaftEngineWriterThreads => "raft-engine-writer-threads",
@@ -111,29 +106,24 @@ impl System {
             System::RocksdbNaive => "rocksdb-naive",
             System::RawAppend => "raw-append",
             System::RawOverwrite => "raw-overwrite",
-            System::MemStorage => "mem-storage",
         }
     }
 
-    /// Returns the store; `MemStorage` has none because it is only read.
-    pub fn store(self) -> Option<Store> {
+    /// Returns the store.
+    pub fn store(self) -> Store {
         match self {
-            System::RaftRocks
-            | System::RaftRocksThreads
-            | System::RaftRocksBatch
-            | System::RaftRocksBudget => Some(Store::RaftRocks),
-            System::RaftRocksQuick => Some(Store::RaftRocksQuick),
-            System::RaftRocksPlain => Some(Store::RaftRocksPlain),
-            System::RaftEngine | System::RaftEngineBatch => Some(Store::RaftEngine),
-            System::RaftEngineWriter | System::RaftEngineWriterThreads => {
-                Some(Store::RaftEngineWriter)
+            System::RaftRocks | System::RaftRocksThreads | System::RaftRocksBatch => {
+                Store::RaftRocks
             }
-            System::RocksdbTuned => Some(Store::RocksdbTuned),
-            System::RocksdbUntuned | System::RocksdbUntunedBatch => Some(Store::RocksdbUntuned),
-            System::RocksdbNaive => Some(Store::RocksdbNaive),
-            System::RawAppend => Some(Store::RawAppend),
-            System::RawOverwrite => Some(Store::RawOverwrite),
-            System::MemStorage => None,
+            System::RaftRocksQuick => Store::RaftRocksQuick,
+            System::RaftRocksPlain => Store::RaftRocksPlain,
+            System::RaftEngine | System::RaftEngineBatch => Store::RaftEngine,
+            System::RaftEngineWriter | System::RaftEngineWriterThreads => Store::RaftEngineWriter,
+            System::RocksdbTuned => Store::RocksdbTuned,
+            System::RocksdbUntuned | System::RocksdbUntunedBatch => Store::RocksdbUntuned,
+            System::RocksdbNaive => Store::RocksdbNaive,
+            System::RawAppend => Store::RawAppend,
+            System::RawOverwrite => Store::RawOverwrite,
         }
     }
 }

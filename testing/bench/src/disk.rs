@@ -201,7 +201,7 @@ pub fn touch_memory(ram_dir: &Path, bytes: u64) -> Result<()> {
 
 /// Returns the bytes that this process has written to disks. The kernel counts pages when they
 /// become dirty.
-pub fn bytes_written() -> Result<u64> {
+fn bytes_written() -> Result<u64> {
     io_counter("write_bytes:")
 }
 
@@ -283,26 +283,14 @@ fn io_counter(name: &str) -> Result<u64> {
     Ok(bytes.trim().parse()?)
 }
 
-/// Returns whether the kernel counts bytes written to a directory; in tmpfs it does not.
-pub fn counts_bytes(dir: &Path) -> Result<bool> {
-    const BYTES: usize = 256 << 10;
-    let before = bytes_written()?;
-    let mut file = tempfile::tempfile_in(dir)?;
-    file.write_all(&vec![1; BYTES])?;
-    file.sync_all()?;
-    Ok(bytes_written()? - before >= BYTES as u64)
-}
-
-/// Waits until the process has read and written next to nothing for `quiet`, and returns its
-/// written bytes.
-pub fn settled(quiet: Duration) -> Result<u64> {
+/// Waits until the process has read and written next to nothing for `quiet`.
+pub fn settled(quiet: Duration) -> Result<()> {
     const NOISE_BYTES: u64 = 4 << 20;
     loop {
         let before = bytes_written()? + bytes_read()?;
         idle(quiet);
-        let written = bytes_written()?;
-        if written + bytes_read()? - before < NOISE_BYTES {
-            return Ok(written);
+        if bytes_written()? + bytes_read()? - before < NOISE_BYTES {
+            return Ok(());
         }
     }
 }

@@ -37,7 +37,6 @@ pub struct Source {
     noise: Noise,
     noise_offset: usize,
     next_index: u64,
-    term_length: u64,
 }
 
 impl Source {
@@ -49,14 +48,7 @@ impl Source {
             noise,
             noise_offset,
             next_index: 1,
-            term_length: u64::MAX,
         }
-    }
-
-    /// Starts a new term every `term_length` entries.
-    pub fn with_terms(mut self, term_length: u64) -> Self {
-        self.term_length = term_length;
-        self
     }
 
     /// Continues a log that ends at `last`.
@@ -76,7 +68,7 @@ impl Source {
         entries.resize_with(count, Entry::default);
         for entry in entries {
             entry.index = self.next_index;
-            entry.term = 1 + (self.next_index - 1) / self.term_length;
+            entry.term = 1;
             let from = self.noise_offset.min(NOISE_BYTES - bytes);
             entry.data = self.noise.bytes.slice(from..from + bytes);
 

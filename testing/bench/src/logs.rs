@@ -49,7 +49,7 @@ impl Logs {
 
     /// Copies an applied log of `entries` entries, and writes it first if necessary.
     pub fn copy(&mut self, system: System, entries: u64, end: End) -> Result<TempDir> {
-        let store = system.store().context("the system has no files")?;
+        let store = system.store();
         let key = (store, entries, end);
         if !self.written.contains_key(&key) {
             let dir = self.write(store, entries, end)?;
@@ -65,7 +65,7 @@ impl Logs {
 
     /// Opens a copied log.
     pub fn open(&self, system: System, dir: &Path) -> Result<Arc<dyn Contender>> {
-        let store = system.store().context("the system has no files")?;
+        let store = system.store();
         contenders::open(store, dir, self.setup())
     }
 

@@ -11,8 +11,6 @@ mod commands;
 mod compression;
 mod contenders;
 mod entries;
-mod groups;
-mod image;
 mod logs;
 mod outcome;
 mod report;
@@ -30,7 +28,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{CompareArgs, GroupsArgs, SoakArgs, TurnArgs};
+use crate::args::{CompareArgs, SoakArgs, TurnArgs};
 
 /// The benchmark uses jemalloc, as TiKV does. Contenders with a writer thread free memory that
 /// other threads have allocated, which causes lock contention in glibc's allocator.
@@ -70,8 +68,6 @@ enum Command {
         /// Directory on another disk of the same kind as that of --dir
         second_disk: PathBuf,
     },
-    /// Measures the CPU time to open and to destroy many groups
-    Groups(GroupsArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
     /// Compares storage engines, or builds of this one, under a steady load and at their start
@@ -79,7 +75,7 @@ enum Command {
     /// Runs one contender of `steady` once
     #[command(hide = true)]
     SteadyRun(steady::RunArgs),
-    /// Runs one measurement that needs its own process, and prints the result as JSON
+    /// Runs one load of scripts/instructions
     #[command(hide = true)]
     Child(child::Task),
 }
@@ -92,7 +88,6 @@ fn main() -> ExitCode {
         Command::Rows(args) => rows::run(&args),
         Command::Compression(args) => compression::run(&args),
         Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
-        Command::Groups(args) => groups::run(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),
         Command::SteadyRun(args) => steady::run(&args),

@@ -78,13 +78,6 @@ impl Outcome {
             .find(|outcome| outcome.scenario == scenario && outcome.system == system)
     }
 
-    /// Adds the value that the scenario measures.
-    pub fn with_value(mut self, value: f64, unit: &'static str) -> Self {
-        self.value = Some(value);
-        self.unit = Some(unit);
-        self
-    }
-
     /// Adds a detail of the value.
     pub fn with_detail(mut self, name: &'static str, detail: f64) -> Self {
         self.details.insert(name.to_owned(), detail);

@@ -67,7 +67,6 @@ impl Report {
         for (name, charts) in [
             ("latency.svg", latency(&self.results)),
             ("throughput.svg", vec![throughput(&self.results)]),
-            ("log_length.svg", vec![log_length(&self.results)]),
         ] {
             if plot::draw(out, name, charts)? {
                 plots.push(name);
@@ -126,7 +125,7 @@ impl Report {
 /// Returns a chart of the latency distribution for each append scenario.
 fn latency(results: &[Outcome]) -> Vec<Chart> {
     let mut charts: Vec<Chart> = Vec::new();
-    let is_append = |outcome: &&Outcome| outcome.per_s.is_some() && outcome.value.is_none();
+    let is_append = |outcome: &&Outcome| outcome.per_s.is_some();
     for outcome in results.iter().filter(is_append) {
         let percentiles = outcome.percentiles.iter().enumerate();
         let line = Line {
@@ -163,42 +162,21 @@ fn throughput(results: &[Outcome]) -> Chart {
         title: "Synced appends of 1 x 256 B, one in flight per group".to_owned(),
         x: "groups",
         y: "entries per second",
-        lines: lines(results, &SCENARIOS, |outcome| outcome.per_s),
+        lines: lines(results, &SCENARIOS),
         log_x: true,
         log_y: false,
     }
 }
 
-/// Returns a chart of the time of an open over the length of the log.
-fn log_length(results: &[Outcome]) -> Chart {
-    const SCENARIOS: [(&str, f64); 3] = [
-        ("open_10k_256", 10_000.0),
-        ("open_100k_256", 100_000.0),
-        ("open_1m_256", 1_000_000.0),
-    ];
-    Chart {
-        title: "Opening a log of 256 B entries".to_owned(),
-        x: "entries",
-        y: "milliseconds",
-        lines: lines(results, &SCENARIOS, |outcome| outcome.value),
-        log_x: true,
-        log_y: true,
-    }
-}
-
-/// Returns a line for each system with results in at least two of the scenarios. Each scenario
+/// Returns the rates of each system with results in at least two of the scenarios. Each scenario
 /// comes with its value of x.
-fn lines(
-    results: &[Outcome],
-    scenarios: &[(&str, f64)],
-    y: impl Fn(&Outcome) -> Option<f64>,
-) -> Vec<Line> {
+fn lines(results: &[Outcome], scenarios: &[(&str, f64)]) -> Vec<Line> {
     let mut lines = Vec::new();
     for system in System::all() {
         let system = system.name();
         let point = |(scenario, x): &(&str, f64)| {
             let outcome = Outcome::find(results, scenario, system)?;
-            Some((*x, y(outcome)?))
+            Some((*x, outcome.per_s?))
         };
         let points: Vec<_> = scenarios.iter().filter_map(point).collect();
         if points.len() >= 2 {

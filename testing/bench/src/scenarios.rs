@@ -1,28 +1,23 @@
 //! `compare`: runs the scenarios.
 
 mod append;
-mod bytes;
 mod catch_up;
-mod kept;
-mod long_logs;
+mod open;
 mod read;
 mod run;
 mod skewed;
-mod stall;
 mod steady;
 
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use raft_rocks_bench::disk;
+use anyhow::{Context as _, Result, bail, ensure};
 use raft_rocks_bench::machine::Machine;
 
 use self::run::{Kind, Run, SCENARIOS, Scenario, progress_bar};
 use crate::args::CompareArgs;
 use crate::contenders::System;
 use crate::entries::Noise;
-use crate::image;
 use crate::logs::Logs;
 use crate::report::Report;
 use crate::settings::Settings;
@@ -86,18 +81,9 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
         let result = match scenario.kind {
             Kind::Append(_) | Kind::AppendCpu(_) => Ok(()),
             Kind::Skewed => skewed::skewed(run, scenario),
-            Kind::ReadHot => read::hot(run, scenario),
-            Kind::TermHot => read::terms(run, scenario),
             Kind::ReadCold => read::cold(run, scenario),
-            Kind::ReadCrowded => read::crowded(run, scenario),
             Kind::CatchUp => catch_up::catch_up(run, scenario),
-            Kind::Kept(groups, bytes) => kept::kept(run, scenario, groups, bytes),
-            Kind::Open(divisor, end) => long_logs::open(run, scenario, divisor, end),
-            Kind::Compact => long_logs::compact(run, scenario),
-            Kind::Resident => bytes::resident(run, scenario),
-            Kind::Budget => bytes::budget(run, scenario),
-            Kind::Written(keep) => bytes::written(run, scenario, keep),
-            Kind::Stall => stall::stall(run, scenario),
+            Kind::Open(end) => open::open(run, scenario, end),
             Kind::Steady(load, _) | Kind::Volume(load, _) => steady::steady(run, scenario, load),
         };
         result.with_context(|| format!("scenario {}", scenario.name))?;
@@ -138,30 +124,11 @@ fn skip_impossible(
     let mut skipped = Vec::new();
     let mut possible = Vec::new();
     for scenario in scenarios {
-        let obstacle = match scenario.kind {
-            Kind::Kept(..) if settings.scale == "quick" && !by_name => {
-                Some(anyhow!("it takes too long for --quick"))
-            }
-            Kind::Kept(..) => check_writes_are_counted(&settings.dir).err(),
-            Kind::Stall => image::check(&settings.ram_dir).err(),
-            Kind::Volume(..) => scenario.dir(settings).err(),
-            _ => None,
-        };
-
-        match obstacle {
-            None => possible.push(scenario),
-            Some(obstacle) if by_name => return Err(obstacle.context(scenario.name)),
-            Some(obstacle) => skipped.push(format!("skipped {}: {obstacle:#}", scenario.name)),
+        match scenario.dir(settings) {
+            Ok(_) => possible.push(scenario),
+            Err(obstacle) if by_name => return Err(obstacle.context(scenario.name)),
+            Err(obstacle) => skipped.push(format!("skipped {}: {obstacle:#}", scenario.name)),
         }
     }
     Ok((possible, skipped))
-}
-
-fn check_writes_are_counted(dir: &Path) -> Result<()> {
-    ensure!(
-        disk::counts_bytes(dir)?,
-        "the kernel does not count the bytes written to {}; --dir must be on a block device",
-        dir.display()
-    );
-    Ok(())
 }

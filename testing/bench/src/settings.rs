@@ -35,30 +35,15 @@ pub struct Settings {
     pub recovery: Duration,
     /// Memory to touch before each turn in RAM; more than a turn needs.
     pub touched_bytes: u64,
-    /// Length of the logs to read, open and compact, and of the lag of a follower.
+    /// Length of the logs to read and to open, and of the lag of a follower.
     pub log_entries: u64,
-    /// Entries to append in the measurement of write amplification.
-    pub counted_entries: u64,
-    /// Data bytes of the long logs that are kept.
-    pub kept_bytes: u64,
-    /// The time without I/O after which background work counts as ended.
+    /// The pause before each run of a steady load.
     #[serde(serialize_with = "seconds")]
-    pub settle: Duration,
-    /// Groups of the store in which a few busy ones are read.
-    pub crowd: u64,
+    pub steady_pause: Duration,
     /// Groups of the appends with a skewed load.
     pub skewed_groups: u64,
     /// Rounds per turn of the skewed load.
     pub skewed_rounds: usize,
-    /// Stores that run with and without a shared memory budget.
-    pub budget_stores: u64,
-    /// Entries to append to each of the `budget_stores`.
-    pub budget_entries: u64,
-    /// Memory for the memtables of all `budget_stores` together.
-    pub budget_bytes: u64,
-    /// Duration of the search for the longest append.
-    #[serde(serialize_with = "seconds")]
-    pub stall: Duration,
     /// The work of a client before each append.
     #[serde(serialize_with = "seconds")]
     pub work: Duration,
@@ -101,16 +86,9 @@ impl Settings {
             recovery: Duration::from_secs(120),
             touched_bytes: 256 << 20,
             log_entries: 1_000_000,
-            counted_entries: 4_000_000,
-            kept_bytes: 2 << 30,
-            settle: Duration::from_secs(4),
-            crowd: 10_000,
+            steady_pause: Duration::from_secs(2),
             skewed_groups: 1_024,
             skewed_rounds: 200,
-            budget_stores: 8,
-            budget_entries: 1_000_000,
-            budget_bytes: 128 << 20,
-            stall: Duration::from_secs(60),
             work: Duration::from_micros(args.work_us),
             steady_rounds: 5,
             file_bytes: 64 << 20,
@@ -126,12 +104,7 @@ impl Settings {
             pause: Duration::from_millis(60),
             recovery: Duration::from_secs(15),
             touched_bytes: 128 << 20,
-            counted_entries: 1_000_000,
             skewed_rounds: 100,
-            budget_stores: 4,
-            budget_entries: 300_000,
-            budget_bytes: 64 << 20,
-            stall: Duration::from_secs(10),
             steady_rounds: 3,
             ..Settings::full(args)
         }
@@ -147,16 +120,9 @@ impl Settings {
             recovery: Duration::ZERO,
             touched_bytes: 1 << 20,
             log_entries: 4_000,
-            counted_entries: 30_000,
-            kept_bytes: 1 << 20,
-            settle: Duration::ZERO,
-            crowd: 20,
+            steady_pause: Duration::ZERO,
             skewed_groups: 16,
             skewed_rounds: 3,
-            budget_stores: 2,
-            budget_entries: 2_000,
-            budget_bytes: 512 << 10,
-            stall: Duration::from_millis(50),
             steady_rounds: 1,
             file_bytes: 1 << 20,
             ..Settings::full(args)

@@ -4,7 +4,7 @@
 //! take turns.
 
 mod figures;
-mod options;
+mod policies;
 mod sliding;
 mod starts;
 
@@ -74,9 +74,7 @@ enum Load {
     /// Time from the open after a kill to the first durable append, and then for a follower to catch up
     Killed(starts::Killed),
     /// Appends per second under each fsync policy; needs --system raft-rocks
-    Policies(options::Policies),
-    /// Written bytes of a state machine in the store; needs --system raft-rocks
-    Machine(options::Machine),
+    Policies(policies::Policies),
 }
 
 /// Arguments of one run.
@@ -179,7 +177,6 @@ pub fn spreads(
         Load::FirstWrites(_) => "--appends=3 --aged-mib=1",
         Load::Killed(_) => "--written-mib=1 --levels=1",
         Load::Policies(_) => "--burst-ms=5",
-        Load::Machine(_) => "--written-mib=1",
     };
     let extra_args = if settings.scale == "smoke" {
         smoke_args
@@ -193,7 +190,7 @@ pub fn spreads(
         system: systems.to_vec(),
         other_build: Vec::new(),
         runs,
-        pause_ms: (settings.settle / 2).as_millis().try_into()?,
+        pause_ms: settings.steady_pause.as_millis().try_into()?,
     })?;
 
     let spread = |runs: &[Figures]| {
@@ -235,7 +232,7 @@ fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
 
 /// Runs one contender once, and prints its figures as JSON.
 pub fn run(args: &RunArgs) -> Result<()> {
-    let store = args.system.store().context("the system has no files")?;
+    let store = args.system.store();
     let dir = &args.dir;
 
     let figures = match serde_json::from_str(&args.load)? {
@@ -244,11 +241,10 @@ pub fn run(args: &RunArgs) -> Result<()> {
         Load::FirstWrites(load) => load.run(store, dir)?,
         Load::Killed(load) if args.prepare => return load.prepare(store, dir),
         Load::Killed(load) => load.run(store, dir)?,
-        Load::Policies(_) | Load::Machine(_) if args.system != System::RaftRocks => {
+        Load::Policies(_) if args.system != System::RaftRocks => {
             bail!("this load needs --system raft-rocks")
         }
         Load::Policies(load) => load.run(dir)?,
-        Load::Machine(load) => load.run(dir)?,
     };
 
     println!("{}", serde_json::to_string(&figures)?);

@@ -162,21 +162,9 @@ struct Options {
 }
 
 impl Results {
-    /// Parses compare.json, and drops null fields and the scenarios that no document shows.
+    /// Parses compare.json, and drops null fields.
     pub fn parse(json: &str) -> Result<Self> {
         let mut parsed: Results = serde_json::from_str(json).context("parsing the results")?;
-
-        let rows = TABLES.iter().flat_map(|(_, _, rows)| *rows);
-        let shown = Vec::from_iter(
-            rows.map(|row| row.scenario)
-                .chain([POLICIES])
-                .map(Value::from),
-        );
-        parsed.results.retain(|result| {
-            result
-                .get("scenario")
-                .is_some_and(|name| shown.contains(name))
-        });
 
         for result in &mut parsed.results {
             result.retain(|_, value| !value.is_null());

@@ -5,9 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use self::Metric::{Detail, P50, Value};
-use crate::contenders::System::{
-    self, RaftEngine, RaftEngineWriter, RaftRocks, RaftRocksQuick, RocksdbTuned,
-};
+use crate::contenders::System::{self, RaftEngine, RaftEngineWriter, RaftRocks, RaftRocksQuick};
 use crate::outcome::Outcome;
 
 /// The field of a result that a target is about.
@@ -47,24 +45,16 @@ const fn target(
 }
 
 #[rustfmt::skip]
-const TARGETS: [Target; 18] = [
+const TARGETS: [Target; 11] = [
     target("steady_paced_g1", Detail("p99, ms"), RaftRocks, Some(RaftEngine), None, Some(1.0)),
     target("steady_paced_g64", Detail("p99, ms"), RaftRocks, Some(RaftEngine), None, Some(1.0)),
     target("steady_short_log", Detail("peak disk use, MiB"), RaftRocks, None, Some(120.0), Some(60.0)),
     target("steady_short_log", Detail("written per byte"), RaftRocks, None, Some(2.0), None),
     target("steady_short_killed", Detail("read per byte of single entries"), RaftRocks, None, Some(3.0), Some(1.3)),
-    // Bytes written per byte of data.
-    target("kept_1k_g1", Value, RaftRocksQuick, None, Some(2.3), Some(2.1)),
-    target("kept_1k_g64", Value, RaftRocksQuick, None, Some(2.6), Some(2.2)),
     // The quick open.
-    target("kept_1k_g1", Detail("open_read_mib"), RaftRocksQuick, None, Some(64.0), Some(8.0)),
-    target("kept_1k_g64", Detail("open_read_mib"), RaftRocksQuick, None, Some(64.0), Some(8.0)),
     target("open_1m_256", Value, RaftRocksQuick, Some(RaftEngine), Some(0.5), Some(0.1)),
     // The open with full verification, whose cost grows with the log.
     target("open_1m_256", Value, RaftRocks, Some(RaftEngine), None, None),
-    target("kept_1k_g64", Detail("disk_per_live"), RaftRocksQuick, None, Some(2.0), Some(1.3)),
-    target("read_hot_8_of_10k", Value, RaftRocks, None, Some(1.5), Some(1.1)),
-    target("write_amp_keep10k", Detail("cpu_us_per_append"), RaftRocks, Some(RocksdbTuned), None, Some(1.0)),
     target("append_sync_1x256_g1", P50, RaftRocks, Some(RaftEngine), None, Some(1.0)),
     target("append_sync_1x256_g32", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.6)),
     target("append_sync_1x256_g128", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.85)),
@@ -232,13 +222,16 @@ mod tests {
 
     #[test]
     fn target_without_other_system_limits_value() {
-        let outcome = Outcome::value("kept_1k_g1", RaftRocksQuick.name(), 2.5, "x", 1);
-        let results = [outcome.with_detail("open_read_mib", 8.0)];
+        let outcome = Outcome {
+            scenario: "steady_short_log",
+            system: RaftRocks.name(),
+            ..Outcome::default()
+        };
+        let results = [outcome
+            .with_detail("peak disk use, MiB", 60.0)
+            .with_detail("written per byte", 2.5)];
 
-        let expected = [
-            "2.500; <= 2.3 MISSED; <= 2.1 MISSED",
-            "8.000; <= 64 met; <= 8 met",
-        ];
+        let expected = ["60.000; <= 120 met; <= 60 met", "2.500; <= 2 MISSED; -"];
         assert_eq!(measured(&results), expected);
     }
 }

@@ -40,22 +40,11 @@ const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-tuned"];
 const OPENERS: [&str; 2] = ["raft-rocks", "raft-engine"];
 const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
 const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-writer"];
-const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
-
-/// The scenarios that a machine may be unable to run.
-const OPTIONAL_SCENARIOS: [&str; 5] = [
-    "kept_1k_g1",
-    "kept_256_g64",
-    "write_amp_keep10k",
-    "write_amp_keep100k",
-    "stall_max",
-];
 
 /// The scenarios, with systems that must have a result in them.
-const SCENARIOS: [(&str, &[&str]); 32] = [
+const SCENARIOS: [(&str, &[&str]); 18] = [
     ("append_sync_1x256_g1", &APPENDERS),
     ("append_sync_64x256_g1", &APPENDERS),
-    ("append_sync_1x4096_g1", &APPENDERS),
     ("append_sync_1x256_g8", &MANY_GROUPS),
     ("append_sync_1x256_g32", &MANY_GROUPS),
     ("append_sync_1x256_g128", &MANY_GROUPS),
@@ -63,24 +52,11 @@ const SCENARIOS: [(&str, &[&str]); 32] = [
     ("entries_sync_1x256_g128", &MANY_GROUPS),
     ("append_cpu_1x256", &APPENDERS),
     ("append_cpu_64x256", &APPENDERS),
-    ("append_cpu_64x4096", &APPENDERS),
     ("append_skewed_g1024", &SUBMITTERS),
     ("catch_up", &OPENERS),
-    ("memory_budget", &["raft-rocks", "raft-rocks-budget"]),
-    ("read_hot_64x256", &IN_MEMORY),
-    ("term_hot", &IN_MEMORY),
     ("read_cold_1000x256", &STORES),
     ("open_1m_256", &OPENERS),
     ("open_killed_1m_256", &QUICK_OPENERS),
-    ("read_hot_8_of_10k", &["raft-rocks"]),
-    ("append_cpu_1x256_g128", &MANY_GROUPS),
-    ("kept_1k_g1", &QUICK_OPENERS),
-    ("kept_256_g64", &QUICK_OPENERS),
-    ("compact_1m", &STORES),
-    ("ram_per_million_entries", &OPENERS),
-    ("write_amp_keep10k", &STORES),
-    ("write_amp_keep100k", &STORES),
-    ("stall_max", &STORES),
     ("steady_first_writes", &OPENERS),
     ("steady_paced_g64", &OPENERS),
     ("steady_short_log", &OPENERS),
@@ -133,11 +109,7 @@ fn compare_runs_every_contender_and_writes_report() {
 
     let report = report(dir.path());
     let results = results(&report);
-    let notes = report["notes"].to_string();
     for (scenario, systems) in SCENARIOS {
-        if OPTIONAL_SCENARIOS.contains(&scenario) && notes.contains(scenario) {
-            continue;
-        }
         for system in systems {
             let key = (scenario.to_owned(), (*system).to_owned());
             let result = results.get(&key);
@@ -149,8 +121,7 @@ fn compare_runs_every_contender_and_writes_report() {
         assert!(report[part].is_object(), "{part}");
     }
     for target in report["targets"].as_array().unwrap() {
-        let is_skipped = notes.contains(target["scenario"].as_str().unwrap());
-        assert!(is_skipped || target["measured"].is_number(), "{target}");
+        assert!(target["measured"].is_number(), "{target}");
     }
 
     let table = String::from_utf8_lossy(&output.stdout);
@@ -162,12 +133,7 @@ fn compare_runs_every_contender_and_writes_report() {
 
     let markdown = fs::read_to_string(dir.path().join("compare.md")).unwrap();
     assert!(markdown.contains("### read_cold_1000x256"), "{markdown}");
-    for plot in [
-        "summary.svg",
-        "latency.svg",
-        "throughput.svg",
-        "log_length.svg",
-    ] {
+    for plot in ["summary.svg", "latency.svg", "throughput.svg"] {
         let svg = fs::read_to_string(dir.path().join(plot)).unwrap();
         assert!(svg.contains("raft-rocks"), "{plot}");
         assert!(markdown.contains(plot));
@@ -222,11 +188,11 @@ fn compare_runs_selected_scenarios_and_systems() {
         "--scenario",
         "read_",
         "--scenario",
-        "term",
+        "open_",
         "--system",
         "raft-rocks",
         "--system",
-        "mem-storage",
+        "raft-rocks-quick",
         "--rounds",
         "3",
     ];
@@ -239,16 +205,12 @@ fn compare_runs_selected_scenarios_and_systems() {
         .keys()
         .map(|(scenario, _)| scenario.as_str())
         .collect();
-    let expected = [
-        "read_cold_1000x256",
-        "read_hot_64x256",
-        "read_hot_8_of_10k",
-        "term_hot",
-    ];
+    let expected = ["open_1m_256", "open_killed_1m_256", "read_cold_1000x256"];
     assert!(scenarios.into_iter().eq(expected));
-    // raft-rocks takes part in all four scenarios, and `MemStorage` in two.
-    assert_eq!(results.len(), 6);
-    assert!(results.values().all(|result| result["rounds"] == 3));
+    // raft-rocks takes part in all three scenarios, and its quick open in two.
+    assert_eq!(results.len(), 5);
+    let read = ("read_cold_1000x256".to_owned(), "raft-rocks".to_owned());
+    assert_eq!(results[&read]["rounds"], 3);
 }
 
 #[test]
@@ -258,7 +220,7 @@ fn compare_refuses_invalid_selection() {
         &["--scenario", "no_such"],
         &["--system", "no-such"],
         &["--rounds", "0"],
-        &["--scenario", "term_hot", "--system", "raw-append"],
+        &["--scenario", "read_cold", "--system", "raw-append"],
     ];
     for flags in selections {
         let output = compare(dir.path(), flags);
@@ -298,17 +260,14 @@ fn rows_prints_a_line_for_each_operation() {
 }
 
 #[test]
-fn soak_and_groups_run_on_a_minimal_load() {
+fn soak_runs_on_a_minimal_load() {
     let dir = new_dir();
-    for args in [
-        "soak --rounds 4 --round-mib 4 --groups 4",
-        "groups --groups 3",
-    ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
-        let output = command.args(args.split(' ')).current_dir(&dir).output();
-        let output = output.unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+    command.args(["soak", "--rounds=4", "--round-mib=4", "--groups=4"]);
+
+    let output = command.current_dir(&dir).output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
     assert!(dir.path().join("target/bench/soak.svg").exists());
 }
 
@@ -336,29 +295,13 @@ fn steady_reports_each_load_for_each_build() {
 
     // Each table has a column for each system, of which there are two by default, and one for the
     // other build.
-    for (load, row, columns) in [
-        ("paced --live-mib 1", "p99.9", 3),
-        (
-            "paced --live-mib 1 --snapshot-mib 1 --system raft-rocks",
-            // The row for the appends after the snapshot exists only if the load has outlasted it.
-            "| snapshot, s |",
-            2,
-        ),
-        (
-            "sliding --live-mib 1 --groups 20 --uneven",
-            "written per byte",
-            3,
-        ),
-        ("first-writes --appends 3", "maximum", 3),
+    for (load, row) in [
+        ("paced --live-mib 1", "p99.9"),
+        ("sliding --live-mib 1 --groups 20", "written per byte"),
+        ("first-writes --appends 3", "maximum"),
         (
             "killed --written-mib 2 --live-mib 1 --levels 1",
             "first durable append",
-            3,
-        ),
-        (
-            "machine --written-mib 6 --system raft-rocks",
-            "written per byte",
-            2,
         ),
     ] {
         let mut command = Command::new(program);
@@ -383,6 +326,28 @@ fn steady_reports_each_load_for_each_build() {
             .unwrap()
             .split('|');
         let figures = cells.filter(|cell| cell.trim().parse::<f64>().is_ok());
-        assert_eq!(figures.count(), columns, "{table}");
+        assert_eq!(figures.count(), 3, "{table}");
+    }
+}
+
+/// `scripts/instructions` passes these arguments.
+#[test]
+fn loads_for_the_count_of_instructions_run() {
+    let dir = new_dir();
+    for args in [
+        "--kind written --dir log --entries 640 --keep 640",
+        "--kind read --dir log --entries 640",
+        "--kind submitted --dir groups --entries 3 --batch 1 --groups 4",
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+        command.args(["child", "--system=raft-rocks", "--file-bytes=1048576"]);
+
+        let output = command
+            .args(args.split(' '))
+            .current_dir(&dir)
+            .output()
+            .unwrap();
+
+        assert!(output.status.success(), "{output:?}");
     }
 }

@@ -108,11 +108,6 @@ pub trait Contender: Send + Sync {
         Ok(())
     }
 
-    /// Writes a durable snapshot file of group 0, and discards it.
-    fn write_snapshot(&self, _chunks: &mut dyn Iterator<Item = &[u8]>) -> Result<()> {
-        bail!("this contender stores no snapshots; choose another with --system")
-    }
-
     /// Reads the entries `[low, high)` up to about `max_size` bytes, but at least one.
     fn fetch(
         &self,

@@ -1,6 +1,5 @@
 //! This project with its default options.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ impl RaftRocks {
     }
 
     /// Returns an open group.
-    pub fn group(&self, id: u64) -> Result<&RaftMachineStorage> {
+    fn group(&self, id: u64) -> Result<&RaftMachineStorage> {
         self.groups.get(id as usize).context("unknown group")
     }
 }
@@ -101,18 +100,6 @@ impl Contender for RaftRocks {
 
     fn compact(&self, group: u64, first: u64) -> Result<()> {
         Ok(self.group(group)?.compact(first)?)
-    }
-
-    fn write_snapshot(&self, chunks: &mut dyn Iterator<Item = &[u8]>) -> Result<()> {
-        // The file is never installed, so its index, term and members do not matter.
-        let mut file = self
-            .group(0)?
-            .stage_snapshot(1, 1, &(vec![1], vec![]).into())?;
-        for chunk in chunks {
-            file.write_all(chunk)?;
-        }
-        file.finish()?;
-        Ok(())
     }
 
     fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {

@@ -77,7 +77,7 @@ fn open_all(run: &Run, scenarios: &[(Scenario, Shape)], dir: &Path) -> Result<In
     let mut instances = Instances::new();
     for (scenario, _) in scenarios {
         for system in scenario.participants(&run.systems) {
-            let store = system.store().context("the system has no appends")?;
+            let store = system.store();
             if let Entry::Vacant(place) = instances.entry(store) {
                 let warming_up = format!("warming up {}", system.name());
                 run.progress.set_message(warming_up.clone());
@@ -157,7 +157,8 @@ fn run_one(
     run.start(&scenario);
     let mut participants = Vec::new();
     for system in scenario.participants(&run.systems) {
-        if let (Some(store), Some(model)) = (system.store(), Model::of(system, shape.groups)) {
+        if let Some(model) = Model::of(system, shape.groups) {
+            let store = system.store();
             participants.push(Participant {
                 name: system.name(),
                 store,

@@ -30,30 +30,12 @@ pub enum Kind {
     AppendCpu(Shape),
     /// Appends on the disk to many groups, of which a few get most entries.
     Skewed,
-    /// Reads of the newest entries, which are cached.
-    ReadHot,
-    /// Hot reads of a few busy groups among many idle ones.
-    ReadCrowded,
-    /// Reads of terms.
-    TermHot,
     /// Reads of entries that are not cached.
     ReadCold,
     /// Appends during cold reads for a lagging follower.
     CatchUp,
-    /// The open of an applied log whose length is `Settings::log_entries` divided by this number.
-    Open(u64, End),
-    /// The compaction of a long log.
-    Compact,
-    /// Resident memory.
-    Resident,
-    /// Several stores with and without a shared `MemoryBudget`.
-    Budget,
-    /// Write amplification with this number of entries in the log.
-    Written(u64),
-    /// A long log that is kept, with its number of groups and the size of its entries.
-    Kept(u64, usize),
-    /// The longest append during compactions.
-    Stall,
+    /// The open of an applied log of `Settings::log_entries` entries.
+    Open(End),
     /// A load of `steady` with its arguments, and the systems that take part.
     Steady(&'static str, &'static [System]),
     /// A load like that of [`Kind::Steady`], on the network volume.
@@ -79,7 +61,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 45] = [
+pub const SCENARIOS: [Scenario; 27] = [
     scenario(
         "append_sync_1x256_g1",
         Kind::Append(Shape::ready(1, 256, 1)),
@@ -87,10 +69,6 @@ pub const SCENARIOS: [Scenario; 45] = [
     scenario(
         "append_sync_64x256_g1",
         Kind::Append(Shape::ready(64, 256, 1)),
-    ),
-    scenario(
-        "append_sync_1x4096_g1",
-        Kind::Append(Shape::ready(1, 4096, 1)),
     ),
     scenario(
         "append_sync_1x256_g8",
@@ -111,37 +89,14 @@ pub const SCENARIOS: [Scenario; 45] = [
     ),
     scenario("append_cpu_1x256", Kind::AppendCpu(Shape::ready(1, 256, 1))),
     scenario(
-        "append_cpu_1x256_g128",
-        Kind::AppendCpu(Shape::ready(1, 256, 128)),
-    ),
-    scenario(
         "append_cpu_64x256",
         Kind::AppendCpu(Shape::ready(64, 256, 1)),
     ),
-    scenario(
-        "append_cpu_64x4096",
-        Kind::AppendCpu(Shape::ready(64, 4096, 1)),
-    ),
     scenario("append_skewed_g1024", Kind::Skewed),
-    scenario("read_hot_64x256", Kind::ReadHot),
-    scenario("read_hot_8_of_10k", Kind::ReadCrowded),
-    scenario("term_hot", Kind::TermHot),
     scenario("read_cold_1000x256", Kind::ReadCold),
     scenario("catch_up", Kind::CatchUp),
-    scenario("open_10k_256", Kind::Open(100, End::Closed)),
-    scenario("open_100k_256", Kind::Open(10, End::Closed)),
-    scenario("open_1m_256", Kind::Open(1, End::Closed)),
-    scenario("open_killed_1m_256", Kind::Open(1, End::Killed)),
-    scenario("compact_1m", Kind::Compact),
-    scenario("ram_per_million_entries", Kind::Resident),
-    scenario("memory_budget", Kind::Budget),
-    scenario("write_amp_keep10k", Kind::Written(10_000)),
-    scenario("write_amp_keep100k", Kind::Written(100_000)),
-    scenario("kept_1k_g1", Kind::Kept(1, 1024)),
-    scenario("kept_1k_g64", Kind::Kept(64, 1024)),
-    scenario("kept_256_g1", Kind::Kept(1, 256)),
-    scenario("kept_256_g64", Kind::Kept(64, 256)),
-    scenario("stall_max", Kind::Stall),
+    scenario("open_1m_256", Kind::Open(End::Closed)),
+    scenario("open_killed_1m_256", Kind::Open(End::Killed)),
     scenario(
         "steady_policies",
         Kind::Steady("policies", &[System::RaftRocks]),
@@ -224,20 +179,10 @@ impl Scenario {
                     | System::RocksdbTuned
                     | System::RocksdbUntunedBatch
             ),
-            Kind::ReadHot | Kind::TermHot => {
-                matches!(system, System::RaftRocks | System::MemStorage)
-            }
-            Kind::ReadCrowded => *system == System::RaftRocks,
             Kind::Open(..) => OPENERS.contains(system) || DATABASES.contains(system),
             Kind::ReadCold => ENGINES.contains(system) || DATABASES.contains(system),
-            Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
-            Kind::Resident | Kind::CatchUp => ENGINES.contains(system),
+            Kind::CatchUp => ENGINES.contains(system),
             Kind::Steady(_, systems) | Kind::Volume(_, systems) => systems.contains(system),
-            Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
-            Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
-                system,
-                System::RaftRocks | System::RaftEngine | System::RocksdbTuned
-            ),
         };
         systems.iter().copied().filter(takes_part).collect()
     }
@@ -245,10 +190,12 @@ impl Scenario {
     /// Returns the number of turns per system.
     pub fn rounds(&self, settings: &Settings) -> u32 {
         match self.kind {
-            Kind::Append(_) | Kind::AppendCpu(_) | Kind::Skewed | Kind::CatchUp => settings.rounds,
-            Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
-            Kind::Open(..) | Kind::Compact => settings.long_rounds,
-            Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
+            Kind::Append(_)
+            | Kind::AppendCpu(_)
+            | Kind::Skewed
+            | Kind::CatchUp
+            | Kind::ReadCold => settings.rounds,
+            Kind::Open(_) => settings.long_rounds,
             Kind::Steady(..) | Kind::Volume(..) => settings.steady_rounds,
         }
     }

@@ -38,7 +38,7 @@ pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
     let settings = &run.settings;
     let mut participants = Vec::new();
     for system in scenario.participants(&run.systems) {
-        let store = system.store().context("the system has no appends")?;
+        let store = system.store();
         participants.push(Participant {
             system,
             instance: append::open(run, store, &settings.dir, settings.skewed_groups)?,

@@ -45,9 +45,6 @@ pub struct Paced {
     /// Size of the first entries, whose appends count neither for the rate nor for the latencies
     #[arg(long, value_name = "MIB", default_value_t = 0, value_parser = value_parser!(u64).range(0..=MIB))]
     aged_mib: u64,
-    /// Write a snapshot of this size after a sixth of the run, and report the percentiles of the appends beside it
-    #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
-    snapshot_mib: Option<u64>,
 }
 
 impl Paced {
@@ -60,7 +57,6 @@ impl Paced {
             mib_per_second: self.mib_per_second,
             entry_bytes: 4 << 10,
             append_bytes: self.append_kib << 10,
-            uneven: false,
         };
         let aging_appends = self.aged_mib * MIB / load.bytes_of(1);
         ensure!(
@@ -69,26 +65,10 @@ impl Paced {
         );
 
         let contender = &*contenders::open(store, dir, load.setup())?;
-        let write_snapshot = |mib: u64| {
-            idle(load.time_of(load.appends() / 6).unwrap_or_default());
-            let noise = Noise::new(2);
-            let start = Instant::now();
-            let chunks = noise.bytes().chunks(MIB as usize);
-            contender.write_snapshot(&mut chunks.cycle().take(mib as usize))?;
-            Ok(start..Instant::now())
-        };
-        let (written, snapshot) = thread::scope(|scope| -> Result<_> {
-            let snapshot = self
-                .snapshot_mib
-                .map(|mib| scope.spawn(move || write_snapshot(mib)));
-            let written = load.write(contender, dir)?;
-            Ok((written, snapshot.map(join).transpose()?))
-        })?;
-
         let Written {
             mut figures,
             mut appends,
-        } = written;
+        } = load.write(contender, dir)?;
         appends.drain(..aging_appends as usize);
         if let Some((first, last)) = appends.first().zip(appends.last()) {
             let mib = load.bytes_of(appends.len() as u64) as f64 / MIB as f64;
@@ -97,20 +77,6 @@ impl Paced {
         }
 
         let latency = |append: &Range<Instant>| append.end - append.start;
-        if let Some(snapshot) = snapshot {
-            // The snapshot is deleted at its end, and its space may return later.
-            let later = appends.iter().filter(|append| append.start >= snapshot.end);
-            if let Some(longest) = later.map(latency).max() {
-                figures.add(
-                    "maximum after the snapshot, ms",
-                    longest.as_secs_f64() * 1e3,
-                );
-            }
-
-            appends.retain(|append| snapshot.contains(&append.start));
-            figures.add("snapshot, s", (snapshot.end - snapshot.start).as_secs_f64());
-        }
-
         figures.add_latencies(appends.iter().map(latency).collect());
         Ok(figures)
     }
@@ -136,9 +102,6 @@ pub struct Sliding {
     /// Size of an append, which has at least one entry
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = value_parser!(u64).range(1..=4 * MIB))]
     append_bytes: u64,
-    /// Let a tenth of the groups compact ten times less often
-    #[arg(long)]
-    uneven: bool,
 }
 
 /// The results of a load.
@@ -249,11 +212,9 @@ impl Sliding {
         let noise = Noise::new(1);
         let mut random = fastrand::Rng::with_seed(1);
 
+        let compaction_interval = kept.div_ceil(10);
+
         let new_log = |group| {
-            let mut compaction_interval = kept.div_ceil(10);
-            if self.uneven && group % 10 == 0 {
-                compaction_interval *= 10;
-            }
             let compact_at = if group < busy {
                 kept + random.u64(1..=compaction_interval)
             } else {

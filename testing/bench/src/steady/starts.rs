@@ -112,10 +112,6 @@ pub struct Killed {
     /// Number of kills per run, each of a new store and 9 MiB later; the figures are their means
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u64).range(1..=100))]
     levels: u64,
-    /// Sync each append before the kill, which takes much longer
-    #[arg(long)]
-    #[serde(default)]
-    synced: bool,
     /// Close the store before the kill
     #[arg(long)]
     #[serde(default)]
@@ -159,11 +155,7 @@ impl Killed {
 
     /// Writes and applies the logs, and keeps the store open until the input ends.
     pub fn prepare(&self, store: Store, dir: &Path) -> Result<()> {
-        let setup = Setup {
-            synced: self.synced,
-            ..self.setup()
-        };
-        let contender = contenders::open(store, dir, setup)?;
+        let contender = contenders::open(store, dir, self.setup().unsynced())?;
         let noise = Noise::new(1);
         let mut entries = Vec::new();
         let mut sources =
