@@ -400,9 +400,7 @@ impl Disk {
     }
 
     fn mount(&mut self) -> Result<(), String> {
-        let mut mount = Command::new("mount");
-        mount.args(["-t", self.system.name(), "-o", "loop"]);
-        run(mount.arg(self.image()).arg(self.mount_point()))?;
+        mount_image(self.system, &self.image(), &self.mount_point())?;
         self.mounted = true;
         Ok(())
     }
@@ -456,6 +454,13 @@ fn require_root() -> Result<(), String> {
         return Err("not root".to_owned());
     }
     Ok(())
+}
+
+/// Mounts an image on a loop device that detaches itself at its last close.
+fn mount_image(system: FileSystem, image: &Path, mount_point: &Path) -> Result<(), String> {
+    let mut mount = Command::new("mount");
+    mount.args(["-t", system.name(), "-o", "loop"]);
+    run(mount.arg(image).arg(mount_point))
 }
 
 /// Unmounts a disk, and retries while it is busy. A process that another test has just forked

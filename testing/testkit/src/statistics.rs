@@ -2,7 +2,12 @@
 
 /// Returns a percentile of sorted values by nearest rank; 0 without values.
 pub fn percentile(ordered: &[f64], percent: usize) -> f64 {
-    let rank = (ordered.len() * percent).div_ceil(100).max(1) - 1;
+    per_mille(ordered, 10 * percent)
+}
+
+/// Returns a [`percentile`] that is given in thousandths.
+pub fn per_mille(ordered: &[f64], thousandths: usize) -> f64 {
+    let rank = (ordered.len() * thousandths).div_ceil(1000).max(1) - 1;
     ordered.get(rank).copied().unwrap_or_default()
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_rocks_bench::disk;
-use raft_rocks_bench::statistics::percentile;
+use raft_rocks_bench::statistics::{per_mille, percentile};
 use serde::{Deserialize, Serialize};
 
 /// The named results of one run, in the order of the table.
@@ -40,20 +40,17 @@ impl Figures {
     }
 
     /// Adds percentiles by nearest rank, and the maximum.
-    pub fn add_latencies(&mut self, mut latencies: Vec<Duration>) {
-        latencies.sort_unstable();
-        for (name, per_mille) in [
+    pub fn add_latencies(&mut self, latencies: Vec<Duration>) {
+        let mut millis = Vec::from_iter(latencies.iter().map(|time| time.as_secs_f64() * 1e3));
+        millis.sort_unstable_by(f64::total_cmp);
+
+        for (name, thousandths) in [
             ("p50", 500),
             ("p99", 990),
             ("p99.9", 999),
             ("maximum", 1000),
         ] {
-            let rank = (latencies.len() * per_mille)
-                .div_ceil(1000)
-                .saturating_sub(1);
-            if let Some(latency) = latencies.get(rank) {
-                self.add(&format!("{name}, ms"), latency.as_secs_f64() * 1e3);
-            }
+            self.add(&format!("{name}, ms"), per_mille(&millis, thousandths));
         }
     }
 }

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use super::trace::{self, Event, Image};
-use super::{FileSystem, require_root, unmount, write_back_some};
+use super::{FileSystem, mount_image, require_root, unmount, write_back_some};
 use crate::environment::skip;
 use crate::scratch::memory_dir;
 
@@ -189,9 +189,7 @@ impl LoopDevice {
     fn attach(system: FileSystem, dir: &MemoryDir) -> io::Result<LoopDevice> {
         // Unlike `losetup`, `mount` attaches a device that detaches itself at its last close.
         let mount_point = dir.join("mounted");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", system.name(), "-o", "loop"]);
-        run(mount.arg(dir.join("image")).arg(&mount_point))?;
+        mount_image(system, &dir.join("image"), &mount_point).map_err(io::Error::other)?;
 
         let mut findmnt = Command::new("findmnt");
         let source = findmnt.args(["-no", "SOURCE"]).arg(&mount_point).output()?;
