@@ -18,10 +18,10 @@ LOCKED := $(if $(CI),--locked)
 ENGINE := --features tools,metrics $(LOCKED)
 # All other packages.
 REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-chaos \
-	raft-rocks-memstorage raft-rocks-testkit raft-storage-conformance)
+	raft-rocks-memstorage raft-rocks-node raft-rocks-testkit raft-storage-conformance)
 # raft-rs supports one codec per build, so the crates for embedders are checked a second time with prost.
 # That build also covers `multi-threaded-cf`, with which an application changes the types of `rocksdb`.
-ENGINE_PROST := --package raft-rocks --package raft-storage-conformance --package raft-rocks-memstorage \
+ENGINE_PROST := --package raft-rocks --package raft-rocks-node --package raft-storage-conformance --package raft-rocks-memstorage \
 	--no-default-features --features raft-rocks/prost-codec,rocksdb/multi-threaded-cf,tools,metrics $(LOCKED)
 ALL_PROST := $(ENGINE_PROST) --package raft-rocks-grpc
 
@@ -114,15 +114,16 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets --features tools,metrics $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks --package raft-rocks-memstorage $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, the node without hidden items" cargo clippy --package raft-rocks-node --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features of gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, services without hidden items" cargo clippy --package raft-rocks-server --package raft-rocks-locks $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-testing $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
-	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
+	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features envelope,storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
-	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test faults -- $(SKIP_BRIEF) \
+	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test node_faults -- $(SKIP_BRIEF) \
 		flow:: loads:: transfers:: catch_ups:: handovers:: plain_member disk_space::nodes disk_space::rows
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
@@ -132,7 +133,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --features tools,metrics,openraft-0-10,raft-rocks/docs $(LOCKED)
 	@$(STAGE) "contents of packages" scripts/check-packages
-	@$(STAGE) "package" cargo package --package raft-rocks --package raft-storage-conformance --allow-dirty $(LOCKED)
+	@$(STAGE) "package" cargo package --package raft-rocks --package raft-rocks-node --package raft-storage-conformance --allow-dirty $(LOCKED)
 
 models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults, and checks the store and the group commit against models
 	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test node nodes_survive -- $(SKIP_BRIEF) --nocapture
@@ -160,7 +161,7 @@ openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; 
 fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
 	@scripts/setup mounts
 	@$(STAGE) "logs of several GiB" env $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
-	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- $(SKIP_BRIEF) --nocapture --test-threads 1 \
+	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test node_faults -- $(SKIP_BRIEF) --nocapture --test-threads 1 \
 		loads:: flow:: transfers:: catch_ups:: machines:: disk_space::nodes disk_space::rows
 	@$(STAGE) "overload and slow links over gRPC" env $(CAMPAIGN) $(REST) --test runtime -- --ignored --nocapture --test-threads 1 full_sizes::
 
@@ -168,7 +169,7 @@ soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow 
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)
 
 package: setup ## Packages the crate and builds it from the archive
-	@$(STAGE) "package, built from its archive" cargo package --package raft-rocks --package raft-storage-conformance $(LOCKED)
+	@$(STAGE) "package, built from its archive" cargo package --package raft-rocks --package raft-rocks-node --package raft-storage-conformance $(LOCKED)
 
 setup: ## Installs missing packages (Debian, Ubuntu), or names them
 	@scripts/setup

@@ -2,7 +2,7 @@
 //! snapshots and compaction. Its state machine is a map of counters in memory.
 //!
 //! `cargo run --example embed_async` starts a group of one twice. The random test in
-//! `tests/node/random.rs` runs the same node in larger groups with faults.
+//! `crates/node/tests/node/random.rs` runs the same node in larger groups with faults.
 
 mod catch_up;
 

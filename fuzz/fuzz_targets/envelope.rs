@@ -1,7 +1,7 @@
 //! The messages of `DurableNode`: decoding never panics, and an accepted one survives its encoding.
 #![no_main]
 
-use raft_rocks::node::Envelope;
+use raft_rocks_node::Envelope;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     decode(bytes);

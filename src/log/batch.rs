@@ -65,7 +65,7 @@ const EXEMPT_BYTES_MAX: usize = 4 << 10;
 
 /// Returns an upper bound of the bytes that these entries take in a write.
 #[inline]
-pub(crate) fn entries_len(entries: &[Entry]) -> usize {
+fn entries_len(entries: &[Entry]) -> usize {
     entries
         .iter()
         .map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES)
@@ -77,7 +77,7 @@ pub(crate) fn entries_len(entries: &[Entry]) -> usize {
 /// Any command of the application makes them one. The empty entry of a new leader and configuration
 /// changes are exempt, up to a total of `EXEMPT_BYTES_MAX`.
 #[inline]
-pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
+fn are_bulk(entries: &[Entry]) -> bool {
     let is_command =
         |entry: &Entry| !entry.data.is_empty() && entry.get_entry_type() == EntryType::EntryNormal;
     entries.iter().any(is_command) || entries_len(entries) > EXEMPT_BYTES_MAX
@@ -97,6 +97,33 @@ pub(crate) enum SyncNeed {
     /// The write is synced under every policy, for example because a snapshot file is deleted
     /// afterwards.
     Force,
+}
+
+/// The queue capacity and the disk space that a write needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Demand {
+    /// The estimated size of the encoded write.
+    pub bytes: usize,
+    /// The check of the disk space for these bytes, if they have entries or snapshot data.
+    pub bulk: Option<BulkWrite>,
+    /// The memtable bytes of the changes in the application's column families.
+    pub row_bytes: u64,
+    /// Whether the caller has checked both itself. The write then only counts towards the limits.
+    pub is_unchecked: bool,
+}
+
+impl Demand {
+    /// Returns the demand of one write that has the contents of both.
+    pub(crate) fn plus(self, other: Demand) -> Demand {
+        Demand {
+            bytes: self.bytes + other.bytes,
+            // `BulkWrite` is ordered by the free disk space that a write needs, so the maximum
+            // selects the strictest check.
+            bulk: self.bulk.max(other.bulk),
+            row_bytes: self.row_bytes + other.row_bytes,
+            is_unchecked: self.is_unchecked && other.is_unchecked,
+        }
+    }
 }
 
 /// A snapshot to be stored: its record, and the file if the data is not in the record.
@@ -137,6 +164,8 @@ pub(crate) struct Write<'a> {
     pub is_from_raft_ready: bool,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
+    /// Whether the write skips the checks of queue capacity and disk space.
+    pub is_unchecked: bool,
     /// The first run of consecutive entries. Any further runs are in [`RareParts::runs`].
     pub entries: Cow<'a, [Entry]>,
     pub hard_state: Option<HardState>,
@@ -167,8 +196,8 @@ pub(crate) struct RareParts<'a> {
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// Changes to the application's column families.
     pub application: Vec<ApplicationChange>,
-    /// The group whose state machine makes the `application` changes, or `None` for any other
-    /// caller. A column family that a group owns accepts changes only from that group.
+    /// The group whose [`OwnedFamilies`](crate::OwnedFamilies) make the `application` changes, or
+    /// `None` for any other caller. An owned column family accepts changes only from its owner.
     pub family_owner: Option<u64>,
     /// For a `Ready` without entries, the data with which encoding detects that the caller has
     /// removed them with `Ready::take_entries`.
@@ -237,10 +266,22 @@ impl<'a> Write<'a> {
         len
     }
 
+    /// Returns the resources that have to be reserved for the write.
+    #[inline]
+    pub(crate) fn demand(&self) -> Demand {
+        let rows = self.rare_parts.iter().flat_map(|parts| &parts.application);
+        Demand {
+            bytes: self.estimated_len(),
+            bulk: self.bulk(),
+            row_bytes: rows.map(ApplicationChange::memtable_bytes).sum(),
+            is_unchecked: self.is_unchecked,
+        }
+    }
+
     /// Returns the kind of bulk write for which disk space has to be checked, or `None` if the
     /// write needs no check. A snapshot file does not count, because it is on the disk already.
     #[inline]
-    pub(crate) fn bulk(&self) -> Option<BulkWrite> {
+    fn bulk(&self) -> Option<BulkWrite> {
         let Some(rare_parts) = self.rare_parts.as_deref() else {
             return are_bulk(&self.entries).then_some(BulkWrite::Entries);
         };
@@ -336,6 +377,7 @@ impl<'a> Write<'a> {
         Write {
             is_from_raft_ready: self.is_from_raft_ready,
             must_sync: self.must_sync,
+            is_unchecked: self.is_unchecked,
             entries: owned(self.entries),
             hard_state: self.hard_state,
             commit: self.commit,
@@ -694,7 +736,7 @@ impl<'a> Draft<'a> {
             metadata::encode(self.db, &mut self.changes, self.group, name, value)?;
         }
 
-        // Only a group's state machine may change the column families that the group owns.
+        // Only its owner may change a claimed column family.
         let application_changes = &rare_parts.application;
         self.db
             .owners

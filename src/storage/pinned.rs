@@ -1,9 +1,11 @@
 //! A reader of one state of the application's column families that borrows nothing.
 
 use std::fmt;
+use std::io::Write;
 
 use super::RaftStore;
 use crate::error::Result;
+use crate::format::rows::Encoder;
 use crate::rocks::db::reader::{DatabaseReader, Row};
 use crate::rocks::records::application::IterateBounds;
 
@@ -25,7 +27,7 @@ pub struct PinnedReader(StoreWithReader);
 impl RaftStore {
     /// Returns a reader of the present state that another thread can own.
     ///
-    /// For a linearizable read of a `DurableNode`, call this on the node's thread after `Readable`.
+    /// For a snapshot or a linearizable read, call this on the thread that applies the entries.
     pub fn pinned_reader(&self) -> PinnedReader {
         let reader = StoreWithReader::new(self.clone(), |store| store.database().pinned());
         PinnedReader(reader)
@@ -65,7 +67,39 @@ impl PinnedReader {
         self.reader().scan_reverse(family, range)
     }
 
-    pub(crate) fn reader(&self) -> &DatabaseReader<'_> {
+    /// Writes all rows of these column families to `out`, for
+    /// [`OwnedFamilies::import`](crate::OwnedFamilies::import). Equal rows give equal bytes, in
+    /// whatever order the families are named.
+    ///
+    /// The export is compressed, but has no checksum. Pass a
+    /// [`SnapshotWriter`](crate::SnapshotWriter), which adds checksums and a buffer.
+    ///
+    /// # Errors
+    /// As [`scan`](Self::scan). The error of a `SnapshotWriter`, or
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) for that of another writer. After an error, `out`
+    /// may have a part of the export.
+    pub fn export(&self, families: &[impl AsRef<str>], mut out: impl Write) -> Result<()> {
+        // Leave out the empty families, so that a member that does not know them yet can import.
+        let mut nonempty_families = Vec::new();
+        for family in families {
+            let family = family.as_ref();
+            if self.scan(family, ..)?.next().transpose()?.is_some() {
+                nonempty_families.push(family);
+            }
+        }
+        nonempty_families.sort_unstable();
+        nonempty_families.dedup();
+
+        let mut encoder = Encoder::begin(&mut out, &nonempty_families)?;
+        for family in nonempty_families {
+            self.reader()
+                .visit_rows(family, |key, value| encoder.add_row(key, value))?;
+            encoder.end_family()?;
+        }
+        encoder.finish()
+    }
+
+    fn reader(&self) -> &DatabaseReader<'_> {
         self.0.borrow_dependent()
     }
 }

@@ -87,6 +87,9 @@ impl StoreBatch {
     /// Adds the write of one group, and clones its entries. The data of a large snapshot is written
     /// to its file now. If that fails, or the group belongs to another store, the whole batch will
     /// be refused.
+    ///
+    /// The batch skips the checks of queue capacity and disk space only if each of these parts is
+    /// [unchecked](Batch::unchecked).
     pub fn push(mut self, part: Batch<'_>) -> Self {
         let log = Arc::clone(part.log());
         let write = if log.is_in(&self.store.inner.commits) {

@@ -21,12 +21,12 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "metrics memory error thread config format files rocks log storage node tools",
+        "metrics memory error thread config format files rocks log storage tools",
     ),
     (
         "crates/grpc/src",
         "generated status error machine net certs members options query mailbox outgoing_backup \
-         shared backup metrics calls worker service client missing_entries lifecycle node testing",
+         shared backup metrics calls worker service client missing_entries lifecycle handle testing",
     ),
     (
         "apps/server/src",

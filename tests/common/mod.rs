@@ -1,4 +1,4 @@
-//! Entries, states and files for the engine's tests.
+//! Entries, states and files for the tests of the store and of the node.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -8,9 +8,12 @@
 
 pub mod churn;
 pub mod deadline;
+#[cfg(target_os = "linux")]
+pub mod disks;
 pub mod groups;
 pub mod logging;
 pub mod report;
+pub mod sizes;
 pub mod workload;
 
 use std::ops::Range;

@@ -6,12 +6,13 @@
 use std::sync::mpsc;
 use std::thread;
 
-use crate::common::{entries, entry, unsynced};
-use crate::group_commit::{hold_up, report};
 use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
+
+use crate::common::{entries, entry, unsynced};
+use crate::group_commit::{hold_up, report};
 
 /// A thread submits eight writes of 16 KiB to a blocked queue of 64 KiB. The thread must stall
 /// before the queue exceeds its limit, and finish once the queue moves again.
@@ -125,7 +126,7 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
         // 4.
         let log = entries(2..5, 1);
         let append = storage.batch().append(&log[2..]);
-        write_in_full_queue(&storage, write, || append.submit_unchecked(drop).unwrap()).unwrap();
+        write_in_full_queue(&storage, write, || append.unchecked().submit(drop).unwrap()).unwrap();
 
         assert_eq!(storage.last_index().unwrap(), 4);
 
@@ -153,7 +154,7 @@ fn write_that_is_refused_after_its_wait_returns_its_room() {
     let refused = write_in_full_queue(
         &storage,
         |storage| storage.batch().set_applied(2).write_unsynced(),
-        || newer.submit_unchecked(drop).unwrap(),
+        || newer.unchecked().submit(drop).unwrap(),
     );
 
     assert!(matches!(
@@ -176,7 +177,7 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
     let written = write_in_full_queue(
         &storage,
         |storage| storage.batch().append(&entries(4..5, 2)).submit(drop),
-        || append.submit_unchecked(drop).unwrap(),
+        || append.unchecked().submit(drop).unwrap(),
     );
     written.and_then(|()| storage.sync()).unwrap();
 
@@ -232,7 +233,7 @@ fn unbounded_submissions_take_room_from_other_writers() {
 
     thread::scope(|scope| {
         let _release = hold_up(&storage);
-        large().submit_unchecked(drop).unwrap();
+        large().unchecked().submit(drop).unwrap();
         let store = storage.store();
         let full = queued(storage.store());
 
@@ -277,7 +278,7 @@ fn large_write_does_not_wait_for_later_unbounded_submissions() {
 
         let writer = scope.spawn(|| large().submit(drop).unwrap());
         until_stalls(storage.store(), 1);
-        large().submit_unchecked(drop).unwrap();
+        large().unchecked().submit(drop).unwrap();
 
         drop(release);
         until_blocking("room", || writer.is_finished().then_some(()));
@@ -397,7 +398,7 @@ fn sync_enters_a_full_queue() {
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         let large = storage.batch().put("data", "key", vec![7; 100 << 10]);
-        large.submit_unchecked(drop).unwrap();
+        large.unchecked().submit(drop).unwrap();
 
         // The sync must become the second write in the queue, instead of waiting for capacity.
         scope.spawn(|| storage.sync().unwrap());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use raft::Storage as _;
 use raft::eraftpb::EntryType;
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload, StoreOptions};
+use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::{Effort, brief_and_thorough, scratch, small_files};
 
 use crate::common::logging::warnings;
@@ -108,20 +108,20 @@ fn constructors_for_a_borrowed_database_name_each_other() {
     assert_eq!(open().unwrap().group(4).unwrap().hard_state(), vote);
 }
 
-/// The leader sends snapshots as references, but the follower expects their data inline. The
-/// follower must refuse the snapshot, and store nothing.
+/// The leader sends snapshots as references, but the follower does not fetch their data. It
+/// must refuse the snapshot, and store nothing.
 ///
 /// Regression: the follower stored the reference as its state, and acknowledged the snapshot.
 #[test]
-fn inline_store_refuses_a_snapshot_reference() {
+fn store_refuses_a_snapshot_reference_without_its_file() {
     let dir = scratch().unwrap();
-    let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
-    let leader = RaftMachineStorage::create(dir.path().join("1"), options).unwrap();
+    let leader = RaftMachineStorage::create(dir.path().join("1"), small_files()).unwrap();
+    let leader = leader.with_snapshot_references();
     leader.bootstrap(([1, 2], []), b"state").unwrap();
     let follower = RaftMachineStorage::create(dir.path().join("2"), small_files()).unwrap();
 
     let applied = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap());
-    assert_refused(applied, ErrorKind::InvalidInput, "snapshot_payload");
+    assert_refused(applied, ErrorKind::InvalidInput, "is not staged");
     // A group gets its creation id with its first record.
     assert_eq!(follower.creation_id(), None);
 }
@@ -134,8 +134,7 @@ fn inline_store_refuses_a_snapshot_reference() {
 #[test]
 fn store_refuses_a_snapshot_that_another_store_has_staged() {
     let dir = scratch().unwrap();
-    let options = || small_files().with_snapshot_payload(SnapshotPayload::Reference);
-    let create = |name| RaftMachineStorage::create(dir.path().join(name), options()).unwrap();
+    let create = |name| RaftMachineStorage::create(dir.path().join(name), small_files()).unwrap();
     let [own, other] = ["1", "2"].map(create);
     own.append(&entries(1..4, 1)).unwrap();
 

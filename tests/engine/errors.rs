@@ -13,7 +13,7 @@ use raft_rocks_testkit::small_files;
 
 const HEAD: &str = "# Errors
 
-This table lists all errors of the engine with an example of each text. Code decides on `Error::kind`; the texts may
+This table lists all errors of the store with an example of each text. Code decides on `Error::kind`; the texts may
 change. The column *written* says what the failed call has left on the disk. The classes are:
 
 - *retry*: the same call can succeed later (`Error::is_retryable`).
@@ -85,7 +85,6 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::SnapshotOutOfDate { index: 4, current: 8 }), NOTHING),
         (Error(Reason::InvalidSnapshot { index: 0, term: 0 }), NOTHING),
         (Error(Reason::StagedSnapshotMismatch { group: 1, index: 8 }), NOTHING),
-        (Error(Reason::SnapshotPayloadMismatch), NOTHING),
         (Error(Reason::SyncRequired), NOTHING),
         (Error(Reason::CalledFromCallback), NOTHING),
         (Error(Reason::ColumnFamily { family: text("kv") }), NOTHING),
@@ -95,18 +94,6 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::AlreadyInitialized { group: 1 }), NOTHING),
         (Error(Reason::GroupDestroyed { group: 1 }), NOTHING),
         (Error(Reason::UnrestoredBackup { path: "backups/monday".into() }), NOTHING),
-        (Error(Reason::WrongStart { advice: "has this node already; use DurableNode::restart", exists: true }), NOTHING),
-        (Error(Reason::NotLeader { leader: Some(2) }), NOTHING),
-        (Error(Reason::ProposerBusy { cause: "it has not caught up with the leader" }), NOTHING),
-        (Error(Reason::ProposerFull), NOTHING),
-        (Error(Reason::CommandRejected { cause: text("expected KEY=VALUE") }), NOTHING),
-        (Error(Reason::LeaderBusy { cause: "an election or an earlier configuration change is incomplete" }), NOTHING),
-        (Error(Reason::FollowersFull { nodes: vec![2, 3] }), NOTHING),
-        (Error(Reason::Machine { op: "apply the command", index: 9, cause: "permission denied".into() }), "the entry or snapshot, and perhaps parts of a restore, but no change of a failed command"),
-        (Error(Reason::NodeLostEntries { id: 2, last: 0, commit: 9 }), NOTHING),
-        (Error(Reason::NodeDiverged { id: 2, evidence: text("node 1 leads term 3, but so does node 2") }), "a record that refuses each restart"),
-        (Error(Reason::NodeFailed { source: Error(Reason::Io { op: "write", path: path(), source: full() }).into() }), "the earlier writes of the call"),
-        (Error(Reason::NodeStopped { cause: text("the first error") }), NOTHING),
         (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),
     ]
 }

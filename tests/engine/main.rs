@@ -8,6 +8,14 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../../examples/embed_async.rs"]
+mod embed_async;
+#[path = "../../examples/embed_storage.rs"]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "both examples have the module `catch_up`"
+)]
+mod embed_storage;
 #[path = "../common/process.rs"]
 mod process;
 
@@ -33,6 +41,7 @@ mod metadata;
 mod metrics;
 mod open_checks;
 mod open_plan;
+mod plain_loops;
 mod poison;
 mod quick_open;
 mod raw_keys;

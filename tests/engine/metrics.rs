@@ -5,15 +5,16 @@ use std::ops::Range;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use crate::common::{entries, entry, unsynced};
-use crate::process::{test_name, test_process};
 use metrics::{Key, KeyName, SharedString};
 use metrics_util::MetricKind;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use raft::{GetEntriesContext, Storage};
-use raft_rocks::metrics::{Kind, METRICS, Metric, NODE_METRICS};
+use raft_rocks::metrics::{Kind, METRICS, Metric};
 use raft_rocks::{MemoryBudget, RaftMachineStorage, Result, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
+
+use crate::common::{entries, entry, unsynced};
+use crate::process::{test_name, test_process};
 
 /// Metrics recorded since the last call.
 struct Recorded(Snapshotter);
@@ -279,7 +280,7 @@ fn memory(recorded: &Recorded) {
 #[test]
 fn reference_page_lists_every_metric() {
     let guide = include_str!("../../docs/store/metrics.md");
-    for &metric in METRICS.iter().chain(NODE_METRICS) {
+    for &metric in METRICS {
         let named = format!("`{}`", metric.name);
         let mut rows = guide.lines().filter(|line| line.starts_with('|'));
         assert!(

@@ -6,7 +6,9 @@ use std::sync::{Arc, mpsc};
 use raft::Storage;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotRequest, rocksdb};
+use raft_rocks::{
+    Error, RaftMachineStorage, RaftStore, SnapshotReference, SnapshotRequest, rocksdb,
+};
 use raft_rocks_testkit::{DEADLINE, scratch};
 
 use crate::common::{conf_state, entries, snapshot, start_node, unsynced};
@@ -158,24 +160,15 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
 fn referenced_snapshot_is_installed_after_its_remedies() {
     let dirs = scratch().unwrap();
     let members = conf_state(&[1, 2]);
-    let open = |name, payload| {
-        let mut options = unsynced();
-        options.snapshot_payload = payload;
-        RaftMachineStorage::open_or_create(dirs.path().join(name), options).unwrap()
-    };
-    let follower = open("follower", SnapshotPayload::Reference);
-    let leader = open("leader", SnapshotPayload::Inline);
+    let create = |name| RaftMachineStorage::create(dirs.path().join(name), unsynced()).unwrap();
+    let follower = create("follower");
+    let leader = create("leader");
     leader.bootstrap(members.clone(), b"state").unwrap();
 
-    // The leader sends the data, but the follower expects a reference. Both need the same option.
-    refused!(
-        Error(Reason::SnapshotPayloadMismatch) =
-            follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
-    );
-    leader.close().unwrap();
-    let sent = open("leader", SnapshotPayload::Reference)
-        .snapshot(0, 2)
-        .unwrap();
+    // The leader sends the data, but the follower expects a reference.
+    let inline = leader.snapshot(0, 2).unwrap();
+    refused!(Error(Reason::InvalidArgument { .. }) = SnapshotReference::from_bytes(&inline.data));
+    let sent = leader.with_snapshot_references().snapshot(0, 2).unwrap();
 
     // A reference has no data, so the follower must first receive the data into a staged file.
     refused!(Error(Reason::SnapshotNotStaged { index, term }) = follower.apply_snapshot(&sent));

@@ -3,25 +3,19 @@
 use std::io::{Read, Write};
 use std::sync::{Arc, mpsc};
 
-use crate::common::{
-    assert_refused, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced,
-};
 use raft::{Storage, StorageError};
 use raft_rocks::ErrorKind::InvalidInput;
 use raft_rocks::internal::Reason;
 use raft_rocks::{
-    Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer, SnapshotReference,
-    SnapshotRequest, StoreOptions,
+    Error, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotReference, SnapshotRequest,
+};
+
+use crate::common::{
+    assert_refused, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced,
 };
 
 /// The length of a snapshot that gets a file. Snapshots of up to 64 KiB are stored in the database.
 const LARGE: usize = 700_000;
-
-fn by_reference() -> StoreOptions {
-    let mut options = unsynced();
-    options.snapshot_payload = SnapshotPayload::Reference;
-    options
-}
 
 /// Returns random bytes, which are the same in each call with the same length.
 fn data(len: usize) -> Vec<u8> {
@@ -193,7 +187,8 @@ fn open_deletes_unreferenced_snapshot_files() {
 fn reference_payload_carries_a_descriptor_only() {
     let from = tempfile::tempdir().unwrap();
     let to = tempfile::tempdir().unwrap();
-    let leader = RaftMachineStorage::open_or_create(from.path(), by_reference()).unwrap();
+    let leader = RaftMachineStorage::open_or_create(from.path(), unsynced()).unwrap();
+    let leader = leader.with_snapshot_references();
     leader.append(&entries(1..10, 3)).unwrap();
     let mut writer = leader.stage_snapshot(7, 3, &conf_state(&[1, 2])).unwrap();
     writer.write_all(&data(LARGE)).unwrap();
@@ -207,7 +202,7 @@ fn reference_payload_carries_a_descriptor_only() {
     assert_eq!((reference.index, reference.data_bytes), (7, LARGE as u64));
 
     // The follower has no staged file yet.
-    let follower = RaftMachineStorage::open_or_create(to.path(), by_reference()).unwrap();
+    let follower = RaftMachineStorage::open_or_create(to.path(), unsynced()).unwrap();
     let missing = follower.apply_snapshot(&message).unwrap_err();
     assert!(
         matches!(
@@ -257,7 +252,7 @@ fn reference_payload_carries_a_descriptor_only() {
 #[test]
 fn staged_file_of_another_group_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_or_create(dir.path(), by_reference()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let one = store.group(1).unwrap();
     let two = store.group(2).unwrap();
     for group in [&one, &two] {

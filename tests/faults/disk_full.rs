@@ -9,19 +9,20 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use crate::common::groups::Group;
-use crate::common::workload::{Expected, Workload};
-use crate::common::{
-    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, noise, report,
-    table_bytes,
-};
 use raft::Storage;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::Reason;
 use raft_rocks::{BulkWrite, Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
-use raft_rocks_testkit::environment::{seed, skip, var};
+use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{Effort, brief_and_thorough, settle, until_blocking, until_work_ends};
+
+use crate::common::disks::{leave_free, run_rounds};
+use crate::common::groups::Group;
+use crate::common::workload::{Expected, Workload};
+use crate::common::{
+    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, noise, table_bytes,
+};
 
 const GROUPS: u64 = 3;
 const FAMILY: &str = "application";
@@ -68,11 +69,6 @@ impl Sizes {
 pub fn reserved(disk: &Disk) -> u64 {
     let file = std::fs::metadata(disk.store().join("reserve"));
     file.map_or(0, |file| file.blocks() * 512)
-}
-
-/// Fills the disk as another program would, except for `bytes`.
-pub fn leave_free(disk: &Disk, bytes: u64) {
-    disk.make_room(disk.fill() - bytes);
 }
 
 fn groups(seed: u64) -> Vec<Group> {
@@ -249,23 +245,6 @@ fn on_both_sizes(
         let name = format!("{name}, {sizes:?}");
         run_rounds(&name, || disk(sizes), |disk, seed| check(disk, sizes, seed));
     }
-}
-
-/// Runs `check` once per round, with a new disk and a new seed. Skips the test if the machine
-/// cannot create the disk. `name` labels the printed counts.
-pub fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
-    let seed = seed();
-    let rounds = var("RAFT_ROCKS_FULL_ROUNDS").unwrap_or(1);
-    for round in 0..rounds {
-        report::progress(round, rounds);
-        match disk() {
-            Ok(disk) => check(&disk, seed.wrapping_add(round)),
-            Err(error) => return skip("a full disk needs root and loop devices", &error),
-        }
-    }
-    // A violation would have panicked in `check`, so there were none.
-    report::figures(&[("disk_full_runs", rounds), ("disk_full_violations", 0)]);
-    eprintln!("{name}: disk_full_runs={rounds} disk_full_violations=0");
 }
 
 /// Runs a check on a disk with free space that the store may not use.

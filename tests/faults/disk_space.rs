@@ -4,9 +4,7 @@
 //! Needs root, loop devices and ext4.
 
 mod application;
-mod nodes;
 mod random;
-mod rows;
 
 use std::io::Write;
 
@@ -14,9 +12,10 @@ use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, St
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::{DEADLINE, Effort, until_blocking, until_work_ends};
 
+use crate::common::disks::{leave_free, run_rounds};
+use crate::common::sizes::is_full_size;
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
-use crate::disk_full::{leave_free, reserved, run_rounds};
-use crate::harness::setup::is_full_size;
+use crate::disk_full::reserved;
 
 const MIB: u64 = 1 << 20;
 
@@ -115,7 +114,7 @@ fn own_entries_are_refused_until_a_compaction() {
 }
 
 /// Another group fills the disk after `check_space` has accepted 2 MiB, as can happen before a
-/// driver writes its Ready. A plain append is refused, but `submit_unchecked` must succeed.
+/// driver writes its Ready. A plain append is refused, but an unchecked one must succeed.
 #[test]
 fn checked_entries_are_accepted_after_others_have_taken_their_space() {
     on_disks(64, |disk| {
@@ -132,7 +131,8 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
 
         log.batch()
             .append(&entries)
-            .submit_unchecked(move |result| sender.send(result).unwrap())
+            .unchecked()
+            .submit(move |result| sender.send(result).unwrap())
             .unwrap();
         outcome.recv_timeout(DEADLINE).unwrap().unwrap();
 

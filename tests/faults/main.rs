@@ -10,8 +10,6 @@
 
 #[path = "../common/mod.rs"]
 mod common;
-#[path = "../node/harness/mod.rs"]
-mod harness;
 mod io_shim;
 #[path = "../common/process.rs"]
 mod process;

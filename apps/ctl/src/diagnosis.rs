@@ -5,6 +5,7 @@ mod group;
 mod store;
 
 use raft_rocks::tools::View;
+use raft_rocks_node::tools as node_records;
 use serde_json::{Value, json};
 
 use self::finding::Finding;
@@ -51,7 +52,9 @@ impl Diagnosis {
 
         let mut restart_refusal = None;
         if findings.is_empty() {
-            restart_refusal = view.check_restart().err().map(|error| error.to_string());
+            restart_refusal = node_records::check_restart(view)
+                .err()
+                .map(|error| error.to_string());
         }
 
         let has_suppliers = scans
@@ -85,7 +88,7 @@ impl Diagnosis {
 
 /// Returns whether a group has the record of raft-rocks-grpc, whose nodes supply entries.
 fn has_grpc_node(view: &View, group: u64) -> bool {
-    let Ok(Some(cluster)) = view.cluster(group) else {
+    let Ok(Some(cluster)) = node_records::cluster(view, group) else {
         return false;
     };
 

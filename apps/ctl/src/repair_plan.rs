@@ -2,10 +2,10 @@
 
 mod group;
 
-use raft_rocks::COLUMN_FAMILIES;
-use raft_rocks::Error;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::{Change, Current, View};
+use raft_rocks::{COLUMN_FAMILIES, Error};
+use raft_rocks_node::tools as node_records;
 
 use self::group::{Loss, Step};
 use crate::exit::Exit;
@@ -236,7 +236,8 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
 /// Returns why no group could start under a new store id, which only a plain `RawNode` and
 /// `DurableNode::force_new_cluster` accept.
 fn obstacle_to_new_cluster(view: &View, scans: &[GroupScan]) -> Option<&'static str> {
-    let needs_new_cluster = |scan: &GroupScan| view.has_durable_node(scan.states.group);
+    let needs_new_cluster =
+        |scan: &GroupScan| node_records::has_durable_node(view, scan.states.group);
     if scans.is_empty() || !scans.iter().all(needs_new_cluster) {
         return None;
     }

@@ -13,6 +13,7 @@ use raft_rocks::internal::record::{
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::tools::View;
 use raft_rocks::{COLUMN_FAMILIES, Error};
+use raft_rocks_node::tools as node_records;
 
 use self::log::LogScan;
 use crate::exit::Exit;
@@ -159,9 +160,10 @@ impl MachineData {
         };
 
         let group = states.group;
-        if !view.has_machine_in_store(group) {
-            let is_external = view.has_machine_in_memory(group) == Some(false);
-            let may_have_rows = !view.has_durable_node(group) && rows == Rows::Intact;
+        if !node_records::has_machine_in_store(view, group) {
+            let is_external = node_records::has_machine_in_memory(view, group) == Some(false);
+            let may_have_rows =
+                !node_records::has_durable_node(view, group) && rows == Rows::Intact;
             if is_external || may_have_rows {
                 return MachineData::Unverified;
             }
@@ -170,7 +172,7 @@ impl MachineData {
 
         if let Ok(snapshot) = &states.snapshot
             && snapshot.index == applied
-            && !view.has_restored(group, applied)
+            && !node_records::has_restored(view, group, applied)
         {
             return MachineData::Restoring;
         }
@@ -211,7 +213,7 @@ impl GroupScan {
         };
 
         let refusal = corruption(view.check_group(group))?;
-        let data = if view.has_machine_in_memory(group) == Some(true) {
+        let data = if node_records::has_machine_in_memory(view, group) == Some(true) {
             MachineData::InMemory
         } else if refusal.is_some() {
             // The examination reads all data of the application, so only a repair is worth it.

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 
 use common::{CORRUPT, LOST, on, open};
 use raft_rocks::internal::Reason;
-use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
 use raft_rocks::raft::eraftpb::Snapshot;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
+use raft_rocks_node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
 use raft_rocks_testkit::{small_files, tamper};
 
 const FAMILY: &str = "rows";
@@ -57,7 +57,7 @@ fn make_store(dir: &Path) -> PathBuf {
     store
 }
 
-fn restart(store: &Path) -> raft_rocks::Result<DurableNode<Rows>> {
+fn restart(store: &Path) -> raft_rocks_node::Result<DurableNode<Rows>> {
     DurableNode::restart(open(store).group(0)?, config(), Rows)
 }
 

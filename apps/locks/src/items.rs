@@ -1,8 +1,8 @@
 //! The locks and counters, and the history of their changes.
 
 use prost::Message as _;
-use raft_rocks::node::{Context, MachineResult};
 use raft_rocks_grpc::Rows;
+use raft_rocks_grpc::node::{Context, MachineResult};
 
 use crate::proto::request::Operation;
 use crate::proto::{Changes, Item, Outcome, Reply, Request, Session};

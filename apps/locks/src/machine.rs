@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use raft_rocks::node::{Context, MachineResult, RowMachine};
+use raft_rocks_grpc::node::{Context, MachineResult, RowMachine};
 
 use crate::items::{self, CHANGES, ITEMS};
 use crate::proto::command::Kind;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use raft_rocks::node::MachineResult;
+use raft_rocks_grpc::node::MachineResult;
 use raft_rocks_grpc::{Node, Options};
 use raft_rocks_locks::client::Client;
 use raft_rocks_locks::machine::{Locks, VERSION};

@@ -1,8 +1,8 @@
 //! The replies that a client may still ask for again.
 
 use prost::Message as _;
-use raft_rocks::node::{Context, MachineResult};
 use raft_rocks::rocksdb::PrefixRange;
+use raft_rocks_grpc::node::{Context, MachineResult};
 
 use crate::proto::{Outcome, Reply, Request, Session};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use raft_rocks::node::MachineResult;
+use raft_rocks_grpc::node::MachineResult;
 use raft_rocks_grpc::{Consistency, Member, Node, Options, Rows};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};

@@ -5,7 +5,7 @@
 //! index, and makes the snapshots.
 
 use bytes::Bytes;
-use raft_rocks::node::{Context, MachineResult, RowMachine};
+use raft_rocks_grpc::node::{Context, MachineResult, RowMachine};
 use serde::{Deserialize, Serialize};
 
 /// The column family whose rows are the keys and values of the clients.

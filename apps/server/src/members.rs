@@ -45,7 +45,7 @@ impl Role {
 
     /// Returns the role of the node whose status this is.
     pub fn own(status: &Status) -> Role {
-        use raft_rocks::node::Role as RaftRole;
+        use raft_rocks_grpc::node::Role as RaftRole;
 
         match status.raft.as_ref().map(|raft| raft.role) {
             Some(RaftRole::Leader) => Role::Leader,

@@ -2,7 +2,7 @@
 //!
 //! The chapter "A cluster over gRPC" explains this program.
 
-use raft_rocks::node::{Context, MachineResult, RowMachine};
+use raft_rocks_grpc::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 

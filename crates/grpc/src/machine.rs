@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use raft_rocks::PinnedReader;
-use raft_rocks::node::StateMachine;
+use raft_rocks_node::StateMachine;
 
 /// A [`StateMachine`] or `RowMachine` that a node can run: the machine can move to the node's
 /// thread, and its outputs can move back. Every such machine implements this trait.

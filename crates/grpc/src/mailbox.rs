@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use raft_rocks::node::Envelope;
+use raft_rocks_node::Envelope;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::error::{Error, ErrorKind, Result};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_rocks::StoreOptions;
-use raft_rocks::node::NodeConfig;
+use raft_rocks_node::NodeConfig;
 
 use crate::error::{Error, Result};
 use crate::members::survivor::Survivor;
@@ -260,7 +260,7 @@ impl Options {
         }
 
         check_metadata(&self.metadata)?;
-        self.node.check(&self.store)?;
+        self.node.check()?;
         Ok(self)
     }
 

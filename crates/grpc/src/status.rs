@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_rocks::node::FollowerStatus;
+use raft_rocks_node::FollowerStatus;
 
 /// The state of a node at one moment; see [`Node::status`](crate::Node::status).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The role and the indexes, once the node runs as a member. Its ids are
     /// [Raft ids](Member::raft_id), not numbers.
-    pub raft: Option<raft_rocks::node::Status>,
+    pub raft: Option<raft_rocks_node::Status>,
     /// How long the node's oldest write has waited for the disk, or its thread has been in one
     /// step. The role and the indexes do not change during a step, which can also be a restore or a
     /// query.

@@ -3,7 +3,7 @@
 //! The nodes are real: they have stores in a temporary directory, and connections on loopback.
 //!
 //! ```
-//! # use raft_rocks::node::{Context, MachineResult, RowMachine};
+//! # use raft_rocks_grpc::node::{Context, MachineResult, RowMachine};
 //! # struct Register;
 //! # impl RowMachine for Register {
 //! #     type Output = ();
@@ -48,11 +48,11 @@ use tokio::time::{sleep, timeout};
 use self::ports::Port;
 use crate::certs::Authority;
 use crate::error::{ErrorKind, Result};
+use crate::handle::Node;
 use crate::machine::Machine;
 use crate::mailbox::{Consistency, Task};
 use crate::net::isolation::Isolation;
 use crate::net::tls::{Party, Tls};
-use crate::node::Node;
 use crate::options::Options;
 use crate::status::{Phase, Status};
 

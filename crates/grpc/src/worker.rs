@@ -161,7 +161,7 @@ fn with_corruption_advice(error: Error, shared: Option<&Shared>) -> Error {
 
     // The error itself explains the choice, because no remedy is right in all cases.
     let is_divergence = error
-        .store_error()
+        .node_error()
         .is_some_and(|error| error.is_divergence());
     if is_divergence {
         return error.with_advice(&start::divergence_steps(shared));

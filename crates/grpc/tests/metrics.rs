@@ -15,9 +15,9 @@ use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::testing::TestCluster;
 use raft_rocks_grpc::{Consistency, ErrorKind, Node, Options};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 use raft_rocks_testkit::{DEADLINE, memory_dir, small_files, until};
 use tokio::sync::{Mutex, MutexGuard};
 

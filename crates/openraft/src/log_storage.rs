@@ -346,7 +346,7 @@ fn after_writes(
         on_durable(Ok(()));
         return Ok(());
     }
-    Ok(group.batch().submit_unchecked(for_store(on_durable))?)
+    Ok(group.batch().unchecked().submit(for_store(on_durable))?)
 }
 
 /// Lets a callback take the error type of the store.

@@ -1,13 +1,16 @@
 //! Starts of openraft on a group whose earlier node has left writes that are not durable.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-use raft_rocks::internal::Reason;
+#[path = "../../node/tests/node/harness/foreign.rs"]
+mod foreign;
+
 use std::pin::pin;
 use std::sync::mpsc;
 use std::task::{Context, Waker};
 
+use raft_rocks::internal::Reason;
 use raft_rocks_openraft::raft_rocks::{Error, RaftStore};
-use raft_rocks_testkit::{assert_durable_node_refuses, fail_wal_writes, scratch, small_files};
+use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
 
 /// Holds back all writes of the store until the result is dropped.
 fn stall(store: &RaftStore) -> mpsc::Sender<()> {
@@ -68,10 +71,10 @@ macro_rules! tests {
             let mut log = Log::new(group.clone()).unwrap();
 
             log.save_vote(&Vote::new(2, 3)).await.unwrap();
-            assert_durable_node_refuses(&group, "raft-rocks-openraft");
+            foreign::assert_durable_node_refuses(&group, "raft-rocks-openraft");
 
             log.blocking_append([entry(0)]).await.unwrap();
-            assert_durable_node_refuses(&group, "raft-rocks-openraft");
+            foreign::assert_durable_node_refuses(&group, "raft-rocks-openraft");
         }
 
         #[tokio::test]

@@ -23,7 +23,7 @@ pub(crate) enum Caller {
     Waits,
     /// It calls `CommitQueue::wait_written`, so no thread has to be woken for the request.
     Writes,
-    /// It submits further requests without waiting. All with this number count as one caller.
+    /// It may submit further requests without waiting. All with this number count as one caller.
     Pipelines(u64),
 }
 

@@ -22,8 +22,8 @@ use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::ExtensionKeys;
-use crate::log::batch::{self, EncodedWrite, SyncNeed, Write};
-use crate::log::group_commit::{GroupCommit, Reserved, Submission};
+use crate::log::batch::{self, Demand, EncodedWrite, SyncNeed, Write};
+use crate::log::group_commit::{Caller, GroupCommit, Reserved};
 use crate::rocks::db::Db;
 
 /// The estimated size of the deletions that destroy a group.
@@ -96,6 +96,31 @@ fn lock_groups<'a>(parts: &[GroupChange<'a>]) -> Vec<LockedGroup<'a>> {
     logs.into_iter().map(lock).collect()
 }
 
+/// Returns the demand of all parts together. It is unchecked if the parts include a write, and all
+/// of their writes are unchecked.
+fn total_demand(parts: &[GroupChange<'_>]) -> Demand {
+    let mut total = Demand {
+        bytes: 0,
+        bulk: None,
+        row_bytes: 0,
+        is_unchecked: true,
+    };
+    let mut has_write = false;
+
+    for part in parts {
+        match part {
+            GroupChange::Write(_, write) => {
+                total = total.plus(write.demand());
+                has_write = true;
+            }
+            GroupChange::Destroy(..) => total.bytes += DESTROY_BYTES,
+        }
+    }
+
+    total.is_unchecked &= has_write;
+    total
+}
+
 impl<'a> MultiGroupWrite<'a> {
     /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
@@ -108,19 +133,8 @@ impl<'a> MultiGroupWrite<'a> {
         snapshots: &'a Arc<SnapshotDir>,
         parts: Vec<GroupChange<'a>>,
     ) -> Result<Self> {
-        let sizes = parts.iter().map(|part| match part {
-            GroupChange::Write(_, write) => write.estimated_len(),
-            GroupChange::Destroy(..) => DESTROY_BYTES,
-        });
-        let bulk_kinds = parts.iter().filter_map(|part| match part {
-            GroupChange::Write(_, write) => write.bulk(),
-            GroupChange::Destroy(..) => None,
-        });
-
-        // `BulkWrite` is ordered by the free disk space that a write needs, so the maximum selects
-        // the strictest check.
         let reserved = commits
-            .reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)
+            .reserve(db, total_demand(&parts), Caller::Waits)
             .map_err(events::store_batch_refused)?;
 
         let mut write = MultiGroupWrite {
@@ -324,12 +338,14 @@ fn write_after_destruction() -> Error {
     })
 }
 
-/// Deletes the snapshot files and corruption marks of destroyed groups. If a snapshot file remains,
-/// the next open deletes it.
+/// Deletes the snapshot files and the marks of destroyed groups. If a snapshot file remains, the
+/// next open deletes it.
 fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
         snapshots.remove_group_files_except(*group, None);
         snapshots.unmark_corrupt(*group);
+        // A later group with this id may have nothing but its snapshot.
+        snapshots.set_redundant(*group, false);
         events::group_destroyed(*group);
     }
 }

@@ -38,8 +38,8 @@ pub(super) struct ScanSource<'a, 'f> {
 /// Invariants:
 /// 1. RocksDB moves only when a row is asked for, so it passes no tombstone after the last
 ///    requested row.
-/// 2. Only a scan with a cache opens several iterators. They see the same rows, because the owner
-///    of a cache does not write during a scan.
+/// 2. Only a scan with a cache opens several iterators, of which each sees the writes before it.
+///    A search keeps the cache locked, so no write comes between its reads and its insertion.
 pub(super) struct Scan<'a, 'f> {
     source: ScanSource<'a, 'f>,
     direction: Direction,

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
-use raft_rocks::node::{
-    Context, DataLocation, DurableNode, Envelope, MachineResult, NodeConfig, Outcome, StateMachine,
-};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_bench::machine::cpu_time;
 use raft_rocks_bench::statistics::median;
+use raft_rocks_node::{
+    Context, DataLocation, DurableNode, Envelope, MachineResult, NodeConfig, Outcome, StateMachine,
+};
 
 const FAMILY: &str = "map";
 const KEYS: u64 = 100_000;

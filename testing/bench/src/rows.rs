@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, Outcome, RowMachine};
 use raft_rocks::rocksdb::{self, AsColumnFamilyRef, DB, IteratorMode, PrefixRange, WriteBatch};
 use raft_rocks::{RaftMachineStorage, Row, StoreOptions};
 use raft_rocks_bench::disk::bytes_passed_to_write;
 use raft_rocks_bench::machine::cpu_time;
 use raft_rocks_bench::statistics::median;
+use raft_rocks_node::{Context, DurableNode, MachineResult, NodeConfig, Outcome, RowMachine};
 
 const ROWS: &str = "rows";
 const JOBS: &str = "jobs";

@@ -7,6 +7,8 @@ const ALL_POINTS_FROM: u64 = 1_000;
 const CASES_PER_CUT: u64 = 8;
 /// Power cuts per full disk: a full disk takes longer and varies less.
 const CUTS_PER_FULL_DISK: u64 = 100;
+/// Power cuts per run of the nodes on small disks, which takes minutes.
+const CUTS_PER_FULL_CLUSTER: u64 = 500;
 /// The most seeds of random work on small disks, which the default scale reaches.
 const SPACE_SEEDS_MAX: u64 = 200;
 /// The variable with the memtable size for power cuts.
@@ -20,6 +22,7 @@ const DEFAULT_MEMTABLE: u64 = 0;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
     Faults,
+    NodeFaults,
     Engine,
 }
 
@@ -29,6 +32,7 @@ impl Program {
     pub fn selection(self) -> [&'static str; 2] {
         match self {
             Program::Faults => ["--features=tools,metrics", "--test=faults"],
+            Program::NodeFaults => ["--features=tools,metrics", "--test=node_faults"],
             Program::Engine => ["--features=tools,metrics", "--test=engine"],
         }
     }
@@ -171,6 +175,10 @@ fn other_faults(rounds: u64) -> Vec<Part> {
             .with("RAFT_ROCKS_FULL_ROUNDS", full_disks),
         faults("small disks", &[SKIP_BRIEF, "disk_space::"])
             .with("RAFT_ROCKS_SPACE_SEEDS", space_seeds),
+        Part::new("nodes on small disks", Program::NodeFaults, &[SKIP_BRIEF]).with(
+            "RAFT_ROCKS_FULL_ROUNDS",
+            rounds.div_ceil(CUTS_PER_FULL_CLUSTER),
+        ),
         Part::new(
             "crashes within a write",
             Program::Engine,

@@ -5,7 +5,7 @@ mod common;
 mod durable;
 #[cfg(feature = "grpc")]
 mod grpc;
-#[path = "../../../examples/replicated_map.rs"]
+#[path = "../../../crates/node/examples/replicated_map.rs"]
 #[expect(dead_code, reason = "only the transport is used")]
 mod guide;
 mod machines;
@@ -15,7 +15,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use raft_rocks::node::MachineResult;
+use raft_rocks_node::MachineResult;
 use raft_rocks_testkit::slow_syncs;
 
 use self::common::{emit, report};

@@ -13,3 +13,7 @@ mod reference_openraft {}
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/cluster/grpc.md")]
 mod guide_grpc {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/cluster/transport.md")]
+mod guide_transport {}

@@ -20,7 +20,7 @@ mod node;
 #[cfg(target_os = "linux")]
 mod report;
 
-use raft_rocks::node::MachineResult as Result;
+use raft_rocks_grpc::node::MachineResult as Result;
 
 #[cfg(target_os = "linux")]
 fn main() -> Result<()> {

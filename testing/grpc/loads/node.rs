@@ -7,7 +7,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_rocks::node::{Context, RowMachine};
+use raft_rocks_grpc::node::{Context, RowMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
 use raft_rocks_testkit::slow_syncs;
 use raft_rocks_testkit::statistics::percentile;

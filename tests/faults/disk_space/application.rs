@@ -7,8 +7,8 @@ use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking, until_work_ends};
 
 use super::{MIB, fits, on_disks, on_disks_for, options};
+use crate::common::sizes::{is_full_size, scaled};
 use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
-use crate::harness::setup::{is_full_size, scaled};
 
 const FAMILY: &str = "rows";
 

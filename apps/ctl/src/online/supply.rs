@@ -4,6 +4,7 @@ use anyhow::Result;
 use raft_rocks::tools::View;
 use raft_rocks_grpc::Tls;
 use raft_rocks_grpc::internal::fetch_entries;
+use raft_rocks_node::tools as node_records;
 
 use super::connection::block_on;
 use crate::args::SupplyArgs;
@@ -51,7 +52,7 @@ fn fetch_group(
     }
 
     let ranges: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
-    let cluster_id = view.cluster(group)?;
+    let cluster_id = node_records::cluster(view, group)?;
     let fetched = block_on(async {
         let on_error = |error: &_| eprintln!("group {group}: {error}");
         Ok(fetch_entries(&args.from, tls, cluster_id.as_deref(), corrupt, on_error).await)

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use raft_rocks::node::{
+use raft_rocks_node::{
     Context, DataLocation, DurableNode, MachineResult, NodeConfig, RowMachine, StateMachine,
 };
 
@@ -168,7 +168,7 @@ pub fn assert_restart<M: Machine>(stores: &[Store], group: u64, machine: &M) {
 /// Starts a node on each store, and makes the first one the leader.
 fn elect<M: Machine>(
     stores: &[Store],
-    start: impl Fn(&Store, NodeConfig) -> raft_rocks::Result<DurableNode<M>>,
+    start: impl Fn(&Store, NodeConfig) -> raft_rocks_node::Result<DurableNode<M>>,
 ) -> Vec<DurableNode<M>> {
     let members = stores.iter().zip(1..);
     let mut nodes = Vec::from_iter(members.map(|(store, id)| start(store, config(id)).unwrap()));

@@ -3,7 +3,7 @@
 use std::fs;
 
 use raft_rocks::keys::{self, Meta};
-use raft_rocks::node::{DataLocation, DurableNode};
+use raft_rocks_node::{DataLocation, DurableNode};
 use raft_rocks_testkit::tamper;
 
 use crate::common::{self, corruption};

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use raft_rocks::RaftMachineStorage;
-use raft_rocks::node::{Context, MachineResult, RowMachine, StateMachine};
+use raft_rocks_node::{Context, MachineResult, RowMachine, StateMachine};
 use raft_rocks_testkit::small_files;
 
 const FAMILY: &str = "rows";

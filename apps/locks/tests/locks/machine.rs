@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use raft_rocks::RaftMachineStorage;
-use raft_rocks::node::{MachineTester, RowMachine};
+use raft_rocks_grpc::node::{MachineTester, RowMachine};
 use raft_rocks_locks::machine::{Locks, VERSION};
 use raft_rocks_locks::proto::Outcome::{self, Conflict, Done, Expired, Outdated};
 use raft_rocks_locks::proto::command::Kind;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_rocks::RaftStore;
-use raft_rocks::node::MachineResult;
 use raft_rocks_grpc::AdminClient;
+use raft_rocks_grpc::node::MachineResult;
 use raft_rocks_locks::client::{Client, Session};
 use raft_rocks_locks::proto::locks_client::LocksClient;
 use raft_rocks_locks::proto::request::Operation::{Acquire, Add, Release, Reset};

@@ -285,8 +285,8 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
-    use raft_rocks::node::DataLocation;
     use raft_rocks::{RaftMachineStorage, StoreOptions};
+    use raft_rocks_node::DataLocation;
 
     use super::*;
     use crate::generated::peer::{MemberTable, Replica};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::RaftMessage;
-use raft_rocks::node::Envelope;
+use raft_rocks_node::Envelope;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raft_rocks::node::{self, Role};
+use raft_rocks_node::{self as node, Role};
 
 use crate::generated::admin as proto;
 use crate::status::{Member, Phase, Status};

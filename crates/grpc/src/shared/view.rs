@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use raft_rocks::node::Role;
 use raft_rocks::raft::eraftpb::ConfState;
+use raft_rocks_node::Role;
 use tokio::sync::watch;
 
 use crate::generated::peer::MemberTable;
@@ -14,7 +14,7 @@ use crate::status::Phase;
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct View {
     pub phase: Phase,
-    pub raft: Option<raft_rocks::node::Status>,
+    pub raft: Option<raft_rocks_node::Status>,
     /// The Raft id of the leader.
     pub leader: Option<u64>,
     /// The term in which this node leads, once it has applied all commands of earlier terms.

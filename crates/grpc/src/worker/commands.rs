@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_rocks::node::{Outcome, RequestId};
+use raft_rocks_node::{Outcome, RequestId};
 
 use super::admission::{Admission, Admitted, Load};
 use super::requests::{check_leads, failure, refuse};

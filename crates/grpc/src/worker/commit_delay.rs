@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use raft_rocks::node::Envelope;
 use raft_rocks::raft::eraftpb::MessageType;
+use raft_rocks_node::Envelope;
 
 /// The longest wait of an append without entries for a later append to replace it.
 const DELAY: Duration = Duration::from_millis(5);

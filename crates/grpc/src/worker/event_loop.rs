@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use raft_rocks::node::Envelope;
+use raft_rocks_node::Envelope;
 
 use super::commands::Commands;
 use super::membership::Reconciler;

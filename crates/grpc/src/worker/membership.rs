@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use raft_rocks::node::{DurableNode, RequestId, StateMachine, Status};
 use raft_rocks::raft::eraftpb::{ConfChangeType, ConfState};
+use raft_rocks_node::{DurableNode, RequestId, StateMachine, Status};
 
 use crate::error::{Error, Result};
 use crate::generated::peer::{Contact, Edit, MemberTable};
@@ -128,7 +128,7 @@ impl Reconciler {
 pub(super) fn propose(
     node: &mut DurableNode<impl StateMachine>,
     change: Change,
-) -> raft_rocks::Result<RequestId> {
+) -> raft_rocks_node::Result<RequestId> {
     let Change { mut steps, table } = change;
     let own_id = node.status().id;
 

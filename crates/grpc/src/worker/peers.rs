@@ -5,8 +5,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_rocks::node::Envelope;
 use raft_rocks::raft::eraftpb::MessageType;
+use raft_rocks_node::Envelope;
 
 use super::commit_delay::CommitDelay;
 use crate::net::link::{Lane, Link, LinkOptions};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use prost::Message as _;
-use raft_rocks::node::{DurableNode, Outcome, RequestId, Role};
+use raft_rocks_node::{DurableNode, Outcome, RequestId, Role};
 
 use super::membership::{self, Reconciler};
 use super::timed::TimedNode;
@@ -307,7 +307,10 @@ pub(super) fn failure<T>(outcome: Outcome<T>) -> Error {
 
 /// Tells a caller that its request has had no effect. Returns the error if it has stopped the node.
 pub(super) fn refuse<T>(reply: Reply<T>, error: Error) -> Result<()> {
-    if error.store_error().is_some_and(raft_rocks::Error::is_fatal) {
+    if error
+        .node_error()
+        .is_some_and(raft_rocks_node::Error::is_fatal)
+    {
         reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
         return Err(error);
     }

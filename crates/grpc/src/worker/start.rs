@@ -14,7 +14,7 @@ use std::time::UNIX_EPOCH;
 
 use prost::Message as _;
 use raft_rocks::RaftMachineStorage;
-use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
+use raft_rocks_node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
 use super::timed::{Timed, TimedNode};
@@ -456,7 +456,9 @@ impl Membership {
 
         let node = match DurableNode::restart(storage, self.config(shared), Timed::new(machine)) {
             Ok(node) => node,
-            Err(error) if was_forced && error.kind() == raft_rocks::ErrorKind::InvalidInput => {
+            Err(error)
+                if was_forced && error.kind() == raft_rocks_node::ErrorKind::InvalidInput =>
+            {
                 let advice = self.as_survivor(shared).advice();
                 let advice = format!("to repeat the forced start, {advice}");
                 return Err(Error::from(error).with_advice(&advice));

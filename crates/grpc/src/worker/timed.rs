@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use raft_rocks::node::{
+use raft_rocks_node::{
     Context, DataLocation, DurableNode, FrozenState, MachineResult, StateMachine,
 };
 

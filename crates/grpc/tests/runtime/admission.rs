@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::{Consistency, ErrorKind, Node, Result};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 use tokio::task::JoinSet;
 
 use crate::cluster::{customize, prepared_of, wait_for};

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use raft_rocks::RaftStore;
-use raft_rocks::node::{Context, DataLocation, MachineResult, StateMachine};
 use raft_rocks_grpc::{AdminClient, BackupProgress, ErrorKind, Node, Party};
+use raft_rocks_node::{Context, DataLocation, MachineResult, StateMachine};
 use raft_rocks_testkit::{scratch, until};
 use tokio::sync::Notify;
 

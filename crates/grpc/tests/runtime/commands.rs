@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_grpc::{Consistency, ErrorKind};
+use raft_rocks_node::{Context, MachineResult, StateMachine};
 use raft_rocks_testkit::until;
 use tokio::task::JoinSet;
 

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use raft_rocks::node::{Context, MachineResult, StateMachine};
+use raft_rocks_node::{Context, MachineResult, StateMachine};
 
 /// Returns each command twice, so that an output can exceed the largest message.
 #[derive(Default)]

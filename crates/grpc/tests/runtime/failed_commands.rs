@@ -1,7 +1,7 @@
 //! A committed command that the machine cannot apply.
 
-use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::{ErrorKind, Node};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 
 use crate::cluster::Cluster;
 use crate::machine::{Counter, count};

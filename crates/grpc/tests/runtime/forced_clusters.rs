@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Error, ErrorKind, NewMember, Node, Options, Party, Phase, Result};
+use raft_rocks_node::{DurableNode, NodeConfig, stored_node};
 use raft_rocks_testkit::{small_files, until, until_blocking};
 
 use crate::certificates::issue_for_hours;

@@ -1,7 +1,7 @@
 //! Nodes whose disks are filled by another program, or by their own rows.
 
-use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::{Consistency, ErrorKind, Node, Status};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{small_files, until};
 

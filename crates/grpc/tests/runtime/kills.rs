@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use parking_lot::Mutex;
-use raft_rocks::node::{Context, MachineResult, Role, StateMachine};
 use raft_rocks_grpc::{Consistency, ErrorKind, Node, Options, Phase, Status};
+use raft_rocks_node::{Context, MachineResult, Role, StateMachine};
 use raft_rocks_testkit::until;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -332,7 +332,7 @@ impl Trap {
     }
 
     fn leader_with_id(&self, id: u64) -> Option<u64> {
-        let is_leader = |raft: raft_rocks::node::Status| raft.id == id && raft.role == Role::Leader;
+        let is_leader = |raft: raft_rocks_node::Status| raft.id == id && raft.role == Role::Leader;
         let nodes = self.nodes.lock();
         let (key, _) = nodes
             .iter()

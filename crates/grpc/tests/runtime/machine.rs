@@ -1,7 +1,7 @@
 //! The machine of the tests.
 
-use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks_grpc::{Consistency, Node};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 
 pub const COUNTS: &str = "counts";
 

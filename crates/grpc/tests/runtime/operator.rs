@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use raft_rocks::node::stored_node;
 use raft_rocks_grpc::internal::peer::MemberTable;
 use raft_rocks_grpc::{ErrorKind, Machine, Member, Node, Options, Phase, Result, Status};
+use raft_rocks_node::stored_node;
 use raft_rocks_testkit::{DEADLINE, until};
 
 use crate::cluster::{Cluster, fast_options, new_address, wait_for};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_rocks::node::MachineResult;
 use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, Node, Party};
+use raft_rocks_node::MachineResult;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raft_rocks::node::Envelope;
 use raft_rocks::raft::eraftpb::{Message, MessageType};
 use raft_rocks_grpc::internal::peer::forward_request::Action;
 use raft_rocks_grpc::internal::peer::peer_client::PeerClient;
@@ -13,6 +12,7 @@ use raft_rocks_grpc::internal::peer::{
     edit, frame,
 };
 use raft_rocks_grpc::{AdminClient, ErrorKind, Party};
+use raft_rocks_node::Envelope;
 use raft_rocks_testkit::until;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::{Channel, Endpoint};

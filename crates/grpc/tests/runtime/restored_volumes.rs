@@ -35,7 +35,7 @@ async fn assert_diverges(cluster: &mut Cluster, number: u64) -> Error {
 
     let restart = attempt_start(cluster, number).await;
     let error = assert_fails(restart, ErrorKind::Corruption, "keep the directory");
-    assert!(error.store_error().unwrap().is_divergence());
+    assert!(error.node_error().unwrap().is_divergence());
     error
 }
 

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft_rocks::node::{Context, FrozenState, MachineResult, StateMachine};
 use raft_rocks_grpc::{Consistency, ErrorKind, Phase};
+use raft_rocks_node::{Context, FrozenState, MachineResult, StateMachine};
 
 use crate::cluster::prepared;
 use crate::machine::count;

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use raft_rocks::node::{self, MachineResult, NodeConfig};
 use raft_rocks::{ErrorKind, FsyncPolicy, StoreOptions, rocksdb};
+use raft_rocks_node::{self as node, MachineResult, NodeConfig};
 
 use super::machines::FAMILY;
 use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Settings, Setup};
@@ -28,7 +28,13 @@ pub fn receive_until<T>(queue: &Receiver<T>, deadline: Instant) -> Vec<T> {
 /// Reports the error that ends the process, and returns the exit code.
 pub fn report(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     log::error!("the node stops: {error}");
-    if error.downcast_ref().is_some_and(may_be_full_disk) {
+
+    // A `DurableNode` has errors of its own, and a plain node those of the store.
+    let store_error = match error.downcast_ref::<node::Error>() {
+        Some(error) => error.store_error(),
+        None => error.downcast_ref(),
+    };
+    if store_error.is_some_and(may_be_full_disk) {
         return ExitCode::from(EXIT_STORAGE_FULL);
     }
 

@@ -5,9 +5,11 @@ use std::process::ExitCode;
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::Instant;
 
-use raft_rocks::node::{DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId};
+use raft_rocks::RaftMachineStorage;
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft_rocks::{ErrorKind, RaftMachineStorage};
+use raft_rocks_node::{
+    DurableNode, Envelope, ErrorKind, MachineResult, NodeConfig, Outcome, RequestId,
+};
 use raft_rocks_testkit::slow_syncs;
 
 use super::common::{

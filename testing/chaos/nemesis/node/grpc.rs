@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use raft_rocks::node::MachineResult;
 use raft_rocks_grpc::{Consistency, Error, ErrorKind, NewMember, Node, Options};
+use raft_rocks_node::MachineResult;
 use raft_rocks_testkit::slow_syncs;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::sleep;
@@ -47,10 +47,11 @@ pub fn run(settings: Settings) -> MachineResult<ExitCode> {
     let Err(error) = result else {
         return Ok(EXIT_SHUT_DOWN.into());
     };
+    let store_error = error.node_error().and_then(|error| error.store_error());
     let code = match error.kind() {
         ErrorKind::Removed => EXIT_REMOVED,
         ErrorKind::Corruption => EXIT_CORRUPT,
-        _ if error.store_error().is_some_and(may_be_full_disk) => EXIT_STORAGE_FULL,
+        _ if store_error.is_some_and(may_be_full_disk) => EXIT_STORAGE_FULL,
         _ => return Err(error.into()),
     };
     log::error!("the node stops: {error}");

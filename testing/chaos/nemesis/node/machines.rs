@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
 use raft_rocks::DatabaseReader;
-use raft_rocks::node::{Context, FrozenState, MachineResult, RowMachine, StateMachine};
+use raft_rocks_node::{Context, FrozenState, MachineResult, RowMachine, StateMachine};
 
 use crate::protocol::{KEYS, Register};
 

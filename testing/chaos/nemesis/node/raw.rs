@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
 
 use raft_rocks::RaftStore;
-use raft_rocks::node::MachineResult;
+use raft_rocks_node::MachineResult;
 
 use self::group::Group;
 use self::inputs::{Input, Written};

@@ -13,8 +13,8 @@ use std::sync::{Arc, mpsc};
 use raft::eraftpb::Snapshot;
 use raft_rocks::internal::Reason;
 use raft_rocks::{
-    Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer,
-    StagedSnapshot, StoreOptions,
+    Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotProducer, StagedSnapshot,
+    StoreOptions,
 };
 
 use super::GROUPS;
@@ -165,13 +165,17 @@ impl Harness {
     }
 
     pub(super) fn storage(&self, id: u64) -> Checked<RaftMachineStorage> {
-        self.must(format!("group({id})"), self.store()?.group(id))
+        let storage = self.must(format!("group({id})"), self.store()?.group(id))?;
+        if self.has_references() {
+            return Ok(storage.with_snapshot_references());
+        }
+        Ok(storage)
     }
 
     /// Returns whether the snapshots that raft-rs sees refer to a file instead of containing the
     /// data.
     pub(super) fn has_references(&self) -> bool {
-        self.options.snapshot_payload == SnapshotPayload::Reference
+        self.settings.has_references()
     }
 
     /// Returns the column family of raft's records.
@@ -480,7 +484,7 @@ impl Harness {
         let mut groups = self.groups.clone();
         let mut destroyed = BTreeSet::new();
         let mut description = String::new();
-        // The store finds a wrong snapshot payload when it gets the part, and all else at the
+        // The store finds a file without its reference when it gets the part, and all else at the
         // write.
         let mut refusal_at_push = None;
         let mut refusal_at_write = None;
@@ -562,14 +566,9 @@ impl Harness {
                 description += " (staged)";
             }
 
-            // With references, only an empty snapshot needs no file.
-            let fits_options = if self.has_references() {
-                image.staged || snapshot.data.is_empty()
-            } else {
-                !image.staged
-            };
-            if !fits_options {
-                mismatch = Some(Refusal::SnapshotPayloadMismatch);
+            // Each handle accepts a snapshot with its data, but a file only with its reference.
+            if image.staged && !self.has_references() {
+                mismatch = Some(Refusal::StagedSnapshotMismatch);
             }
         }
 

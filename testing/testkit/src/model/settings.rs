@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_rocks::FsyncPolicy::{Always, Interval, Never};
-use raft_rocks::SnapshotPayload::{Inline, Reference};
 use raft_rocks::{
     CorruptionCallback, CorruptionPolicy, MemoryBudget, ScrubPolicy, StoreOptions,
     SyncMarkerPolicy, VerifyOnOpen,
@@ -45,7 +44,6 @@ options! { |dir|
     entry_cache_bytes: [None, Some(0), Some(400), Some(4_000), Some(32 << 20)],
     verify: [VerifyOnOpen::Full, VerifyOnOpen::Quick, VerifyOnOpen::Checksums],
     snapshot_inline_bytes_max: [100, 0, 100, 64 << 10],
-    snapshot_payload: [Inline, Inline, Inline, Reference],
     fsync: [Never, Always, Interval(Duration::from_millis(1))],
     sync_marker: [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict],
     write_queue_bytes: [64 << 20, 64 << 10],
@@ -187,6 +185,12 @@ impl Settings {
         draw(self.options, dir)
     }
 
+    /// Returns whether the handles of the groups use snapshot references. The byte after those of
+    /// the store's options decides that.
+    pub(super) fn has_references(&self) -> bool {
+        self.options.get(FIELDS).is_some_and(|byte| byte % 4 == 3)
+    }
+
     /// Draws the option `number` again from `byte`. Returns the options for the next open of a
     /// store that had `old`.
     pub(super) fn change(
@@ -196,7 +200,7 @@ impl Settings {
         dir: &Path,
         old: &StoreOptions,
     ) -> StoreOptions {
-        if let Some(option) = self.options.get_mut(usize::from(number) % FIELDS) {
+        if let Some(option) = self.options.get_mut(usize::from(number) % (FIELDS + 1)) {
             *option = byte;
         }
 
@@ -214,6 +218,7 @@ impl Settings {
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let options = self.options(Path::new(""));
-        write!(f, "{options:?}\nwith_db: {:?}", self.database)
+        writeln!(f, "{options:?}\nreferences: {}", self.has_references())?;
+        write!(f, "with_db: {:?}", self.database)
     }
 }

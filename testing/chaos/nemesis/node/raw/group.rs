@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread::{self, JoinHandle};
 
-use raft_rocks::node::MachineResult;
 use raft_rocks::raft::eraftpb::{Message, MessageType};
 use raft_rocks::raft::{
     Config, GetEntriesContext, INVALID_ID, RawNode, ReadState, Ready, StateRole,
 };
 use raft_rocks::{ErrorKind, RaftMachineStorage, SnapshotRequest, StoreBatch};
+use raft_rocks_node::MachineResult;
 
 use super::inputs::Input;
 use super::network::Peer;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::mpsc::{Sender, SyncSender};
 use std::thread;
 
-use raft_rocks::node::{Envelope, MachineResult};
 use raft_rocks::raft::eraftpb::Message;
+use raft_rocks_node::{Envelope, MachineResult};
 
 use super::inputs::Input;
 use crate::node::guide;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use raft_rocks::node::MachineResult;
 use raft_rocks::{Batch, RaftMachineStorage};
+use raft_rocks_node::MachineResult;
 
 use crate::node::machines::{FAMILY, decode_pair, decode_row, encode_pair, encode_row};
 use crate::protocol::{GROUPS, KEYS, Register};

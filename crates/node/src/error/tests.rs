@@ -1,0 +1,119 @@
+//! Compares `docs/cluster/node-errors.md` with a table made of one example of each error.
+//!
+//! `UPDATE_EXPECT=1 cargo test --package raft-rocks-node --lib error::` updates the file.
+
+use std::error::Error as _;
+use std::fmt::Write as _;
+use std::io;
+
+use expect_test::expect_file;
+
+use super::{Error, Reason};
+
+const HEAD: &str = "# Errors of DurableNode
+
+This table lists all errors of `DurableNode` with an example of each text. Code decides on `Error::kind`; the texts may
+change. The first row stands for the [errors of the store](../store/errors.md), which `Error::store_error` returns. The
+column *written* says what the failed call has left on the disk. The classes are:
+
+- *retry*: the same call can succeed later (`Error::is_retryable`).
+- *refused*: the call is wrong, or does not find what it needs in the store. Repeating it does not help.
+- *fatal*: the node has stopped, or cannot start (`Error::is_fatal`).
+- *divergence*: the error is fatal, and the store contradicts its cluster (`Error::is_divergence`).
+
+| kind | class | written | text |
+|---|---|---|---|
+";
+
+const NOTHING: &str = "nothing";
+
+fn store_error() -> raft_rocks::Error {
+    raft_rocks::Error(raft_rocks::internal::Reason::NoSpaceForWrite {
+        path: "data/raft".into(),
+        needed: 70_000_000,
+        free: 69_000_000,
+    })
+}
+
+/// Returns an example of each variant, and the effect of the failed call on the disk.
+#[rustfmt::skip]
+fn examples() -> Vec<(Reason, &'static str)> {
+    let text = str::to_owned;
+    vec![
+        (Reason::Store(store_error()), "as for that error"),
+        (Reason::InvalidArgument { field: "command", reason: text("it is empty; pass at least one byte") }, NOTHING),
+        (Reason::System { op: "start thread raft-snapshot", source: io::ErrorKind::WouldBlock.into() }, NOTHING),
+        (Reason::CorruptRecord { name: "durable-node/membership", evidence: text("expected at least 8 bytes, found 3") }, NOTHING),
+        (Reason::WrongStart { advice: "has this node already; use DurableNode::restart", exists: true }, NOTHING),
+        (Reason::NotLeader { leader: Some(2) }, NOTHING),
+        (Reason::ProposerBusy { cause: "it has not caught up with the leader" }, NOTHING),
+        (Reason::ProposerFull, NOTHING),
+        (Reason::CommandRejected { cause: text("expected KEY=VALUE") }, NOTHING),
+        (Reason::LeaderBusy { cause: "an election or an earlier configuration change is incomplete" }, NOTHING),
+        (Reason::FollowersFull { nodes: vec![2, 3] }, NOTHING),
+        (Reason::Machine { op: "apply the command", index: 9, cause: "permission denied".into() }, "the entry or snapshot, and perhaps parts of a restore, but no change of a failed command"),
+        (Reason::NodeLostEntries { id: 2, last: 0, commit: 9 }, NOTHING),
+        (Reason::NodeDiverged { id: 2, evidence: text("node 1 leads term 3, but so does node 2") }, "a record that refuses each restart"),
+        (Reason::NodeFailed { source: Error::from(store_error()).into() }, "the earlier writes of the call"),
+        (Reason::NodeStopped { cause: text("the first error") }, NOTHING),
+    ]
+}
+
+fn class_of(error: &Error) -> &'static str {
+    match (
+        error.is_retryable(),
+        error.is_fatal(),
+        error.is_divergence(),
+    ) {
+        (true, false, false) => "retry",
+        (false, false, false) => "refused",
+        (false, true, false) => "fatal",
+        (false, true, true) => "divergence",
+        classes => panic!("{error} has contradicting classes: {classes:?}"),
+    }
+}
+
+#[test]
+fn error_table_matches_the_errors() {
+    let mut table = HEAD.to_owned();
+    let mut covered_variants = Vec::new();
+
+    for (reason, written) in examples() {
+        covered_variants.push(std::mem::discriminant(&reason));
+        let error = Error(reason);
+        assert!(error.source().is_none(), "a report would repeat the cause");
+        assert!(format!("{error:?}").contains(&error.to_string()));
+
+        let kind = error.kind();
+        let class = class_of(&error);
+        writeln!(table, "| `{kind:?}` | {class} | {written} | {error} |").unwrap();
+    }
+
+    // Each variant has one `#[error(..)]` attribute.
+    covered_variants.dedup();
+    let variants = include_str!("../error.rs").matches("#[error(").count();
+    assert_eq!(covered_variants.len(), variants, "a variant has no example");
+
+    expect_file!["../../../../docs/cluster/node-errors.md"].assert_eq(&table);
+}
+
+/// A text is one line in lower case, and has no full stop.
+#[test]
+fn error_texts_have_the_same_form() {
+    for (reason, _) in examples() {
+        let text = reason.to_string();
+        assert!(!text.ends_with(['.', '?', '!']), "{text}");
+        assert!(!text.contains('\n'), "{text}");
+        assert!(!text.starts_with(char::is_uppercase), "{text}");
+    }
+}
+
+#[test]
+fn stop_by_a_full_disk_keeps_the_error_of_the_store() {
+    let source = Box::new(Error::from(store_error()));
+    let error = Error(Reason::NodeFailed { source });
+
+    assert!(error.is_fatal() && error.is_storage_full());
+    let cause = error.store_error().unwrap();
+    assert_eq!(cause.kind(), raft_rocks::ErrorKind::StorageFull);
+}

@@ -1,0 +1,47 @@
+//! The creation of snapshots, and their transfer from a leader to a follower.
+//!
+//! [`super::state`] decides when to create a snapshot. The machine writes its state to a staged
+//! file, which the node then stores. A leader sends it to each member that lacks compacted entries.
+//!
+//! - [`streams`] connects a machine to the snapshot that it writes or restores.
+//! - [`job`] writes a frozen state on another thread.
+//! - [`sender`] and [`receiver`] are the leader's and the follower's side of a transfer.
+//!
+//! # Transfer
+//!
+//! raft-rs sees only a reference to the data, on both sides:
+//! 1. raft-rs emits a `MsgSnapshot`. The [`sender`] opens the file, and sends an *offer* instead.
+//! 2. The [`receiver`] checks its disk space, and sends a *request* for each range.
+//! 3. The sender answers each request with a *chunk*.
+//! 4. The receiver checks the complete file, and passes the `MsgSnapshot` to raft-rs. The next
+//!    Ready installs the file, and its acknowledgement ends the transfer.
+//!
+//! The follower knows what it lacks, so it retries the requests. The leader retries only its offer,
+//! which restarts a transfer that the follower has given up or forgotten.
+//!
+//! A snapshot that fits in one chunk, and any snapshot for a plain `RawNode`, is sent *whole*, as
+//! an ordinary `MsgSnapshot` with data.
+
+pub(crate) mod job;
+pub(crate) mod receiver;
+pub(crate) mod sender;
+pub(crate) mod streams;
+
+use raft::eraftpb::Message;
+use raft::{Raft, Storage};
+
+use super::envelope::TRANSFER_TYPE;
+
+/// The election timeouts of silence after which a node gives up a transfer, and a leader the
+/// entries that a follower needs. A silent node may only be creating a snapshot, or restarting.
+pub(super) const SILENT_ELECTIONS_MAX: usize = 16;
+
+/// Returns the Raft message of a step, without metadata or data.
+fn transfer_message<S: Storage>(raft: &Raft<S>, to: u64) -> Message {
+    let mut message = Message::default();
+    message.set_msg_type(TRANSFER_TYPE);
+    message.from = raft.id;
+    message.to = to;
+    message.term = raft.term;
+    message
+}

@@ -1,0 +1,224 @@
+//! `MachineTester::check` on machines with one mistake each.
+
+use std::collections::HashSet;
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use raft_rocks_node::ErrorKind::InvalidInput;
+use raft_rocks_node::{
+    Context, FrozenState, MachineResult, MachineTester, RowMachine, StateMachine,
+};
+
+use crate::harness::assert_refused;
+use crate::harness::counters::{FAMILY, Machine, Place};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Mistake {
+    None,
+    ReadsClock,
+    OmitsCount,
+    KeepsOldData,
+    SharesFrozenState,
+    LacksReload,
+}
+
+const COMMANDS: [&str; 5] = ["a", "b", "c", "a", "d"];
+
+/// A command adds its byte to a set, or removes it if it is there. The output counts the commands.
+#[derive(Clone)]
+struct Toggles {
+    set: Arc<Mutex<HashSet<u8>>>,
+    count: u8,
+    mistake: Mistake,
+}
+
+impl Toggles {
+    fn write(&self, out: &mut dyn Write) -> MachineResult<()> {
+        let count = if self.mistake == Mistake::OmitsCount {
+            0
+        } else {
+            self.count
+        };
+        Ok(serde_json::to_writer(out, &(count, &*self.set.lock()))?)
+    }
+}
+
+impl StateMachine for Toggles {
+    type Output = usize;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<usize> {
+        static CLOCK: AtomicUsize = AtomicUsize::new(0);
+        if self.mistake == Mistake::ReadsClock {
+            return Ok(CLOCK.fetch_add(1, Ordering::Relaxed));
+        }
+
+        let mut set = self.set.lock();
+        if !set.remove(&command[0]) {
+            set.insert(command[0]);
+        }
+        self.count += 1;
+        Ok(self.count.into())
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        self.write(out)
+    }
+
+    fn freeze(&mut self, _: &Context) -> MachineResult<Option<FrozenState>> {
+        let mut frozen = self.clone();
+        if self.mistake != Mistake::SharesFrozenState {
+            frozen.set = Arc::new(Mutex::new(self.set.lock().clone()));
+        }
+        Ok(Some(Box::new(move |out| frozen.write(out))))
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        if self.mistake != Mistake::KeepsOldData {
+            self.set.lock().clear();
+        }
+
+        let (count, bytes): (u8, Vec<u8>) = serde_json::from_reader(snapshot)?;
+        self.count = count;
+        self.set.lock().extend(bytes);
+        Ok(())
+    }
+}
+
+/// The correct machine passes, although its snapshots differ in the order of their bytes.
+#[test]
+fn check_names_the_first_difference_of_a_machine_in_memory() {
+    let check = |mistake| {
+        let new_machine = || Toggles {
+            set: Arc::default(),
+            count: 0,
+            mistake,
+        };
+        MachineTester::check(new_machine, &COMMANDS, |machine, _| {
+            Ok(machine.set.lock().clone())
+        })
+    };
+
+    check(Mistake::None).unwrap();
+    for (mistake, difference) in [
+        (
+            Mistake::ReadsClock,
+            "a second run, the output of command 1 is 5 instead of 0",
+        ),
+        (
+            Mistake::OmitsCount,
+            "over the state of 0, the output of command 2 is 1 instead of 2",
+        ),
+        (
+            Mistake::KeepsOldData,
+            "over the state of 2, the view after command 4",
+        ),
+        (
+            Mistake::SharesFrozenState,
+            "frozen after command 1, the view",
+        ),
+    ] {
+        assert_refused(check(mistake), InvalidInput, difference);
+    }
+}
+
+/// Stores each command as a row, and keeps the number of rows in memory.
+struct Journal {
+    len: usize,
+    mistake: Mistake,
+}
+
+impl RowMachine for Journal {
+    type Output = usize;
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<usize> {
+        context.put(FAMILY, context.index().to_be_bytes(), command);
+        self.len += 1;
+        Ok(self.len)
+    }
+
+    fn reload(&mut self, context: &Context) -> MachineResult<()> {
+        let rows = context.stored()?.scan(FAMILY, ..)?.count();
+        match self.mistake {
+            Mistake::LacksReload => {}
+            Mistake::KeepsOldData => self.len += rows,
+            _ => self.len = rows,
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn check_finds_values_in_memory_that_a_row_machine_does_not_rebuild() {
+    let check =
+        |mistake| MachineTester::check(|| Journal { len: 0, mistake }, &COMMANDS, |_, _| Ok(()));
+
+    check(Mistake::None).unwrap();
+    assert_refused(
+        check(Mistake::LacksReload),
+        InvalidInput,
+        "restart after command 1",
+    );
+    assert_refused(
+        check(Mistake::KeepsOldData),
+        InvalidInput,
+        "discard all former data",
+    );
+}
+
+#[test]
+fn check_of_a_machine_with_its_own_snapshots_needs_its_families() {
+    let new_machine = || Machine::open(Place::Store, Default::default(), |_| 0);
+    let view = |machine: &Machine, context: &Context| Ok(machine.read(context.stored()?));
+
+    assert_refused(
+        MachineTester::check(new_machine, &COMMANDS, view),
+        InvalidInput,
+        "check_with_families",
+    );
+    MachineTester::check_with_families(&[FAMILY], new_machine, &COMMANDS.repeat(7), view).unwrap();
+}
+
+/// Passes the number of earlier commands in all runs to a function that changes rows.
+struct Stamps<'a>(&'a AtomicUsize, fn(usize, &mut Context));
+
+impl RowMachine for Stamps<'_> {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, _: &[u8], context: &mut Context) -> MachineResult<()> {
+        let Stamps(clock, change) = self;
+        change(clock.fetch_add(1, Ordering::Relaxed), context);
+        Ok(())
+    }
+}
+
+#[test]
+fn check_finds_different_rows_that_the_view_does_not_read() {
+    let assert_finds = |change, difference| {
+        let clock = AtomicUsize::new(0);
+        let result = MachineTester::check(|| Stamps(&clock, change), &COMMANDS, |_, _| Ok(()));
+        assert_refused(result, InvalidInput, difference);
+    };
+
+    assert_finds(
+        |time, context| context.put(FAMILY, "a", time.to_string()),
+        r#"after command 1, the row "a" of the column family "counters" is "5" instead of "0""#,
+    );
+    assert_finds(
+        |time, context| context.put(FAMILY, time.to_string(), "a"),
+        r#"is absent instead of "a""#,
+    );
+    assert_finds(
+        |time, context| context.put(FAMILY, (!time).to_string(), "a"),
+        r#"is "a" instead of absent"#,
+    );
+}

@@ -1,0 +1,169 @@
+//! Elections after timeouts and partitions, and the durability of their votes.
+
+use raft::eraftpb::ConfChangeType::RemoveNode;
+use raft::eraftpb::MessageType::{MsgRequestVote, MsgRequestVoteResponse, MsgTimeoutNow};
+use raft_rocks_node::Role;
+
+use crate::harness::counters::Place;
+use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS};
+
+const ALL: [u64; 3] = [1, 2, 3];
+
+/// Asserts that all nodes know this leader and term.
+#[track_caller]
+fn assert_led_by(cluster: &mut Cluster, leader: u64, term: u64) {
+    for id in ALL {
+        let status = cluster.node(id).status();
+        assert_eq!((status.leader, status.term), (Some(leader), term));
+    }
+}
+
+#[test]
+fn isolated_leader_steps_down_and_later_follows_its_successor() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.tick(&ALL, 3 * ELECTION_TICKS);
+    assert_led_by(&mut cluster, 1, 2);
+
+    cluster.cut_off(&[1]);
+    cluster.tick(&ALL, 3 * ELECTION_TICKS);
+    assert_eq!(cluster.node(1).leader(), None);
+
+    cluster.cut_off(&[]);
+    cluster.tick(&ALL, HEARTBEAT_TICKS);
+    assert_led_by(&mut cluster, 2, 3);
+}
+
+/// Pre-votes keep the term of node 3, and the nodes that hear their leader ignore its campaign.
+#[test]
+fn isolated_follower_does_not_disturb_the_leader_at_its_return() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[3]);
+    cluster.tick(&ALL, 4 * ELECTION_TICKS);
+    assert_eq!(cluster.node(3).status().role, Role::Candidate);
+
+    cluster.cut_off(&[]);
+    cluster.node(3).campaign();
+    cluster.settle();
+    cluster.tick(&ALL, HEARTBEAT_TICKS);
+
+    assert_led_by(&mut cluster, 1, 2);
+}
+
+#[test]
+fn votes_and_their_requests_leave_after_a_sync() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    cluster.node(1).hand_over_to(2).unwrap();
+    cluster.exchange();
+
+    for (id, kind) in [(2, MsgRequestVote), (1, MsgRequestVoteResponse)] {
+        let storage = cluster.node(id).storage().clone();
+        let syncs = storage.store().stats().syncs;
+        let mut sent = Vec::new();
+        let send = |envelope| {
+            assert!(storage.store().stats().syncs > syncs);
+            assert_eq!(storage.hard_state().vote, 2);
+            sent.push(envelope);
+        };
+        cluster.node(id).handle_readies(send).unwrap();
+
+        let envelope = sent.remove(0);
+        assert_eq!(envelope.message().get_msg_type(), kind);
+        cluster.node(envelope.to()).step(envelope).unwrap();
+    }
+    assert_eq!(cluster.leader(), Some(2));
+}
+
+/// Stops node 1, and reports that to these nodes.
+fn kill_leader(cluster: &mut Cluster, informed: &[u64]) {
+    cluster.stop(1);
+    for id in informed {
+        cluster.node(*id).report_dead(1);
+    }
+    cluster.settle();
+}
+
+#[test]
+fn dead_leader_is_replaced_without_a_tick() {
+    let mut cluster = Cluster::new(5, Place::Memory);
+
+    kill_leader(&mut cluster, &[5, 4, 3, 2]);
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+#[test]
+fn early_campaign_is_repeated_for_a_voter_with_a_late_report() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    kill_leader(&mut cluster, &[2]);
+    assert_eq!(cluster.leader(), None);
+
+    cluster.node(3).report_dead(1);
+    cluster.tick(&[2], 1);
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+/// Node 2 lacks the last entry, and so cannot win.
+#[test]
+fn second_voter_campaigns_two_ticks_after_the_report() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[2]);
+    cluster.propose(1);
+    cluster.cut_off(&[]);
+    kill_leader(&mut cluster, &[2, 3]);
+
+    cluster.tick(&[2, 3], 1);
+    assert_eq!(cluster.leader(), None);
+
+    cluster.tick(&[2, 3], 1);
+    assert_eq!(cluster.node(3).leading_term(), Some(3));
+}
+
+#[test]
+fn early_campaign_ends_after_an_election_timeout() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    kill_leader(&mut cluster, &[2]);
+    cluster.tick(&[2], ELECTION_TICKS - 1);
+    assert!(cluster.take_traffic(3).messages >= ELECTION_TICKS as u64);
+
+    // Only the ordinary timeout asks once more.
+    cluster.tick(&[2], ELECTION_TICKS);
+    assert_eq!(cluster.take_traffic(3).messages, 1);
+}
+
+#[test]
+fn wrong_report_of_one_follower_changes_no_term() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+
+    for (reporter, reported) in [(2, 1), (3, 1), (1, 1), (2, 3), (2, 0)] {
+        cluster.node(reporter).report_dead(reported);
+        cluster.settle();
+        cluster.tick(&ALL, HEARTBEAT_TICKS);
+        assert_led_by(&mut cluster, 1, 2);
+
+        // The heartbeat has ended the campaign.
+        cluster.take_traffic(1);
+        cluster.tick(&[reporter], 1);
+        assert_eq!(cluster.take_traffic(1).messages, 0);
+        cluster.tick(&[1], HEARTBEAT_TICKS + 1);
+    }
+}
+
+/// Regression: a sole voter that had forgotten its former leader took a late message of that leader
+/// for another history, and stopped.
+#[test]
+fn sole_voter_accepts_a_late_message_of_its_dead_leader() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
+    let late_heartbeat = cluster.output(1).pop().unwrap();
+
+    cluster.lose_kind(MsgTimeoutNow);
+    cluster.change(RemoveNode, 1);
+    cluster.stop(1);
+    cluster.node(2).report_dead(1);
+    cluster.node(2).step(late_heartbeat).unwrap();
+
+    assert!(cluster.node(2).status().disputed.is_empty());
+    cluster.tick(&[2], 2 * ELECTION_TICKS);
+    assert_eq!(cluster.node(2).leader(), Some(2));
+}

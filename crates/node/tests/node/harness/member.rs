@@ -1,0 +1,512 @@
+//! One node with its directory, and the ways in which it stops and starts.
+
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use fastrand::Rng;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks_node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, has_node};
+use raft_rocks_testkit::fail_wal_writes;
+
+use super::counters::{Machine, PLACES, Place};
+use super::disk::{self, RunningSync};
+use super::embed_async::{self, Result};
+use super::history::History;
+use super::network::{Network, Payload};
+use super::probe::Probe;
+use super::running::Running;
+use super::setup::Setup;
+use crate::common::{copy_live, wal_files};
+
+/// The parts of a cluster that all members use.
+#[derive(Default)]
+pub struct Shared {
+    pub history: Option<Rc<RefCell<History>>>,
+    pub network: RefCell<Network>,
+    /// The entries and snapshots that the `DurableNode`s of a random run have sent.
+    pub payload: RefCell<Payload>,
+    /// The outcomes of a cluster without a history.
+    pub outcomes: RefCell<BTreeMap<RequestId, Outcome<(u64, u64)>>>,
+    /// How often each kind of event has happened in a random run.
+    pub events: RefCell<BTreeMap<&'static str, u64>>,
+}
+
+impl Shared {
+    pub fn history(&self) -> Ref<'_, History> {
+        self.history.as_ref().unwrap().borrow()
+    }
+
+    pub fn count(&self, event: &'static str) {
+        *self.events.borrow_mut().entry(event).or_default() += 1;
+    }
+}
+
+/// Returns whether an error of a `DurableNode`, or of the store under a plain node, is fatal.
+fn is_fatal(error: &(dyn std::error::Error + 'static)) -> bool {
+    match error.downcast_ref::<raft_rocks_node::Error>() {
+        Some(error) => error.is_fatal(),
+        None => error
+            .downcast_ref()
+            .is_some_and(raft_rocks::Error::is_fatal),
+    }
+}
+
+/// A full disk must not excuse a check that has panicked within `apply`.
+fn assert_no_machine_error(error: &(dyn std::error::Error + 'static)) {
+    let cause = error
+        .downcast_ref()
+        .and_then(raft_rocks_node::Error::machine_error);
+    assert!(cause.is_none(), "{error}");
+}
+
+pub struct Member {
+    id: u64,
+    /// `None` for a node that joins.
+    initial_members: Option<Vec<u64>>,
+    shared: Rc<Shared>,
+    rng: Rng,
+    /// Whether the node is the plain `RawNode` of `examples/embed_async.rs`. At a later start, a
+    /// `DurableNode` may adopt its store.
+    is_plain: bool,
+    pub setup: Setup,
+    pub running: Option<Running>,
+    /// The applied index at which the history has last checked the node's data.
+    checked_index: Option<u64>,
+    /// The store, which can outlive its node.
+    probe: Option<Rc<Probe>>,
+    is_disk_full: bool,
+    /// The simulated time that a sync of commands takes, if the node has a waker.
+    pub sync_time: Duration,
+    /// The running sync, and the time of its start.
+    sync: Option<(RunningSync, Duration)>,
+    /// The number of stop points (see [`Probe`]) after which the node stops.
+    pub stops_after: Option<u32>,
+    /// Whether the test expects that nodes may stop because they contradict their cluster.
+    pub may_diverge: bool,
+    /// The error with which the node has stopped in that case.
+    pub divergence: Option<raft_rocks_node::Error>,
+    pub dir: PathBuf,
+    /// The file of external data.
+    data: PathBuf,
+}
+
+impl Member {
+    pub fn new(id: u64, root: &Path, setup: Setup, shared: Rc<Shared>) -> Self {
+        Member {
+            id,
+            initial_members: None,
+            shared,
+            rng: Rng::with_seed(id),
+            is_plain: false,
+            setup,
+            running: None,
+            checked_index: None,
+            probe: None,
+            is_disk_full: false,
+            sync_time: Duration::ZERO,
+            sync: None,
+            stops_after: None,
+            may_diverge: false,
+            divergence: None,
+            dir: root.join(id.to_string()),
+            data: root.join(format!("data-{id}")),
+        }
+    }
+
+    pub fn config(&self) -> NodeConfig {
+        let mut config = self.setup.config.clone();
+        config.raft.id = self.id;
+        config
+    }
+
+    pub fn machine(&self) -> Machine {
+        let mut machine = Machine::open(self.setup.place, self.data.clone(), self.setup.ballast);
+        machine.can_freeze = self.setup.can_freeze;
+        machine
+    }
+
+    /// Deletes the external data of a stopped node.
+    pub fn lose_data(&self) {
+        let _ = fs::remove_file(&self.data);
+    }
+
+    /// Returns the configuration of a running node.
+    pub fn configuration(&self) -> Option<impl PartialEq + use<>> {
+        Some(self.running.as_ref()?.raw().raft.prs().conf().clone())
+    }
+
+    /// Takes a node that the test has started.
+    pub fn run(&mut self, node: DurableNode<Machine>) {
+        self.probe = Some(Probe::new(
+            node.storage().clone(),
+            self.shared.history.clone(),
+        ));
+        self.running = Some(self.with_waker_of_setup(node));
+    }
+
+    fn with_waker_of_setup(&self, mut node: DurableNode<Machine>) -> Running {
+        if self.setup.has_waker {
+            disk::hold_syncs(&mut node);
+        }
+        Running::Durable(node.into(), BTreeMap::new())
+    }
+
+    /// Creates the store for a random kind of node, which [`start`](Self::start) runs.
+    pub fn create(&mut self, initial_members: Option<&[u64]>, mut rng: Rng) {
+        let create = || RaftMachineStorage::create(&self.dir, self.setup.options.clone()).unwrap();
+
+        // Sometimes create the store twice, as after a first start that was interrupted.
+        if rng.u8(..16) == 0 {
+            create();
+            self.shared.count("repeated creations");
+        }
+        let storage = create();
+
+        // A plain node sends and needs whole snapshots, which a limit of the links would drop.
+        let has_limit = self
+            .shared
+            .network
+            .borrow()
+            .links
+            .message_bytes_max
+            .is_some();
+        let has_rows = self.setup.place == Place::Rows;
+        self.is_plain = rng.u8(..4) == 0 && !has_limit && !has_rows;
+        if let Some(history) = &self.shared.history {
+            history.borrow_mut().has_plain_nodes |= self.is_plain;
+        }
+        if self.is_plain
+            && let Some(voters) = initial_members
+        {
+            storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
+        }
+        self.initial_members = initial_members.map(Vec::from);
+        self.setup.can_freeze = rng.bool();
+        if !has_rows {
+            self.setup.place = rng.choice(PLACES).unwrap();
+        }
+        self.probe = Some(Probe::new(storage, self.shared.history.clone()));
+        self.rng = rng;
+    }
+
+    /// Starts a stopped node. It uses the open store if there is one, even after a failed write.
+    pub fn start(&mut self) {
+        if self.running.is_some() {
+            return;
+        }
+        let id = self.id;
+        let probe = Rc::clone(self.probe.get_or_insert_with(|| {
+            let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone());
+            Probe::new(storage.unwrap(), self.shared.history.clone())
+        }));
+
+        // Each start draws new limits, so that messages and Readies have one entry or many.
+        let mut config = self.config();
+        let chunk_bytes = config.raft.max_size_per_msg;
+        config.raft.max_size_per_msg = self
+            .rng
+            .choice([0, chunk_bytes, chunk_bytes, 100_000])
+            .unwrap();
+        config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
+        config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
+
+        self.setup.has_waker = self.rng.u8(..3) != 0;
+
+        // One in eight starts turns a plain node into a `DurableNode`.
+        self.is_plain &= self.rng.u8(..8) != 0;
+
+        let mut points = self.stops_after;
+        let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
+        self.stops_after = points;
+        drop(probe);
+
+        match started {
+            Some(Ok(running)) => {
+                self.shared.history().check_start(id, running.raw().store());
+                self.shared.payload.borrow_mut().record_start(id);
+                self.running = Some(running);
+                self.checked_index = None;
+            }
+            Some(Err(error)) => {
+                assert!(self.is_disk_full, "node {id} does not start: {error}");
+                assert_no_machine_error(&*error);
+                self.shared.count("refused starts");
+                self.close();
+            }
+            None => self.stop(),
+        }
+    }
+
+    /// Starts the node with the constructor that fits the contents of its store.
+    fn start_on(&self, probe: &Rc<Probe>, config: NodeConfig) -> Result<Running> {
+        let storage = probe.storage.clone();
+        if self.is_plain {
+            let (sender, written) = channel();
+            let node = embed_async::Node::start(config.raft, storage, sender)?;
+            return Ok(Running::Plain(node.into(), written, [].into()));
+        }
+
+        let mut machine = self.machine();
+        let probe = Rc::clone(probe);
+        machine.on_change = Box::new(move |index| probe.stop_point(index));
+        let node = if has_node(&storage)? {
+            DurableNode::restart(storage, config, machine)
+        } else if storage.hard_state().term > 0 {
+            self.shared.count("adoptions");
+            DurableNode::adopt(storage, config, machine)
+        } else if let Some(voters) = &self.initial_members {
+            DurableNode::bootstrap(storage, config, machine, voters)
+        } else {
+            DurableNode::join(storage, config, machine)
+        };
+        Ok(self.with_waker_of_setup(node?))
+    }
+
+    /// Stops the node, and forces the cluster of `setup` on its store. Replaces the history.
+    pub fn force_new_cluster(&mut self, cluster: &str, min_index: u64) {
+        self.close();
+        self.is_plain = false;
+        self.setup.config.cluster = cluster.to_owned();
+        let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone()).unwrap();
+
+        let mut history = self.shared.history.as_ref().unwrap().borrow_mut();
+        let log = storage.log_range();
+        let compacted = history.entries.range(..log.start).map(|(_, entry)| entry);
+        let mut entries = Vec::from_iter(compacted.cloned());
+        entries.extend(storage.read_entries(log, None).unwrap());
+
+        let node = DurableNode::force_new_cluster(
+            storage.clone(),
+            self.config(),
+            self.machine(),
+            min_index,
+        );
+        drop(node.unwrap());
+        assert!(storage.log_range().start > min_index);
+        *history = History::forced(self.id, entries, &storage);
+    }
+
+    /// Passes a message to the node, if it runs.
+    pub fn step(&mut self, envelope: Envelope) {
+        match &mut self.running {
+            Some(Running::Durable(node, _)) if self.may_diverge => {
+                if let Err(error) = node.step(envelope) {
+                    assert!(error.is_divergence(), "{error}");
+                    self.divergence = Some(error);
+                    self.close();
+                }
+            }
+            Some(node) => node.step(envelope),
+            None => {}
+        }
+    }
+
+    /// Passes inputs to a running node, and handles its Readies.
+    pub fn input(&mut self, inputs: impl FnOnce(&mut Running)) {
+        self.running.as_mut().map(inputs);
+        self.handle_readies(0);
+    }
+
+    pub fn tick(&mut self) {
+        // raft-rs draws its election timeout without a seed. Draw it here, so that runs repeat.
+        let ticks = self.setup.config.raft.election_tick;
+        let timeout = self.rng.usize(ticks..2 * ticks);
+
+        // A job lasts three ticks on average.
+        if self.rng.u8(..3) == 0 && self.running.as_mut().is_some_and(Running::finish_job) {
+            self.shared.count("jobs");
+            // Note the sync of the snapshot before any later write.
+            self.probe.as_ref().unwrap().synced();
+            self.handle_readies(0);
+        }
+
+        self.input(|node| {
+            node.set_election_timeout(timeout);
+            node.tick();
+        });
+    }
+
+    /// Lets a running node handle its Readies, and checks the results against the history, if any.
+    ///
+    /// A plain node writes asynchronously, and is first notified of at most `writes` completed
+    /// writes. A `DurableNode` with a waker completes at most as many syncs.
+    pub fn handle_readies(&mut self, writes: usize) {
+        self.handle_readies_once(writes);
+        for _ in 0..writes {
+            if !self.finish_due_sync() {
+                break;
+            }
+            self.handle_readies_once(0);
+        }
+    }
+
+    /// Ends the sync of a node with a waker once it has taken its time. Returns whether it has.
+    pub fn finish_due_sync(&mut self) -> bool {
+        let (Some(Running::Durable(node, _)), Some(probe)) = (&self.running, &self.probe) else {
+            return false;
+        };
+
+        let now = self.shared.network.borrow().now;
+        if self.sync.is_none() {
+            self.sync = RunningSync::begin(node).map(|sync| (sync, now));
+        }
+        let Some((sync, _)) = self
+            .sync
+            .take_if(|(_, start)| now - *start >= self.sync_time)
+        else {
+            return false;
+        };
+
+        sync.finish(&probe.storage);
+        probe.stop_point(0);
+        self.shared.count("late syncs");
+        true
+    }
+
+    fn handle_readies_once(&mut self, writes: usize) {
+        let (Some(running), Some(probe), shared) = (&mut self.running, &self.probe, &self.shared)
+        else {
+            return;
+        };
+        let send = |envelope: Envelope| {
+            probe.stop_point(0);
+            if let Some(history) = &shared.history {
+                history
+                    .borrow_mut()
+                    .on_sent(self.id, envelope.message(), &probe.storage);
+            }
+            if !self.is_plain {
+                assert_eq!(envelope.message().from, self.id, "{envelope:?}");
+            }
+            if shared.history.is_some() && !self.is_plain {
+                shared.payload.borrow_mut().record(&envelope);
+            }
+            shared.network.borrow_mut().send(self.id, envelope);
+        };
+
+        let handle = || running.handle_readies(probe, writes, &self.setup, send);
+        match probe.stoppable(&mut self.stops_after, handle) {
+            Some(Ok(ended)) => {
+                let Some(history) = &shared.history else {
+                    return shared.outcomes.borrow_mut().extend(ended);
+                };
+
+                let applied = running.raw().raft.raft_log.applied;
+                probe.stop_point(applied);
+                let mut history = history.borrow_mut();
+                history.check_role(running.raw());
+                History::check_own_copy(running.raw());
+                if let Running::Durable(node, _) = running {
+                    history.check_membership_data(self.id, applied, node.membership_data());
+                }
+                if self.checked_index.replace(applied) != Some(applied) {
+                    history.check_state(running.raw(), running.data());
+                }
+                for (id, outcome) in ended {
+                    let request = running.take_request(id);
+                    shared.count(history.check_outcome(&request, &outcome, applied));
+                }
+            }
+            Some(Err(error)) => {
+                let is_fatal = is_fatal(&*error);
+                assert!(self.is_disk_full && is_fatal, "node {}: {error}", self.id);
+                assert_no_machine_error(&*error);
+                self.shared.count("failed writes");
+                self.running = None;
+
+                // An application might start the node again without reopening the store. That start
+                // must fail, because the failed write has poisoned the store.
+                self.start();
+                assert!(
+                    self.running.is_none(),
+                    "node {} starts on a poisoned store",
+                    self.id
+                );
+            }
+            None => self.stop(),
+        }
+    }
+
+    /// Makes all writes fail until the store is opened again.
+    pub fn fill_disk(&mut self) {
+        if let Some(probe) = self.probe.as_ref().filter(|_| !self.is_disk_full) {
+            fail_wal_writes(probe.storage.store()).unwrap();
+            self.is_disk_full = true;
+        }
+    }
+
+    pub fn end_faults(&mut self) {
+        self.stops_after = None;
+        self.sync_time = Duration::ZERO;
+        if self.is_disk_full {
+            self.close();
+        }
+        self.start();
+    }
+
+    pub fn close(&mut self) {
+        self.running = None;
+        self.sync = None;
+        self.probe = None;
+        self.is_disk_full = false;
+    }
+
+    /// Drops a node that has stopped at a stop point. Its store usually stays open, which is fast.
+    /// One in eight stops also simulates a kill or a power cut.
+    fn stop(&mut self) {
+        self.running = None;
+        if self.rng.u8(..8) == 0 {
+            self.crash();
+        } else {
+            self.shared.count("stops of the node");
+        }
+    }
+
+    /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced
+    /// writes.
+    pub fn crash(&mut self) {
+        self.crash_with(|rng, unsynced| (rng.u8(..4) != 0).then(|| rng.u64(unsynced)));
+    }
+
+    /// Replaces the directory by its state after a power cut that loses all unsynced writes.
+    pub fn cut_power(&mut self) {
+        self.crash_with(|_, unsynced| Some(unsynced.start));
+    }
+
+    /// Crashes the node. `cut` gets the unsynced range of the WAL, and may return its new length.
+    fn crash_with(&mut self, cut: impl FnOnce(&mut Rng, Range<u64>) -> Option<u64>) {
+        let Some(probe) = self.probe.take() else {
+            return;
+        };
+        let dir = self.dir.clone();
+        let image = dir.with_extension("image");
+        disk::wait_until_written(&probe.storage);
+        copy_live(probe.storage.store(), &dir, &image);
+
+        let (synced_wal, synced) = probe.synced();
+        let wal = wal_files(&image).pop().unwrap();
+        let len = wal.metadata().unwrap().len();
+        let has_unsynced_writes = synced_wal.file_name() == wal.file_name() && synced < len;
+        if has_unsynced_writes && let Some(new_len) = cut(&mut self.rng, synced..len) {
+            let wal = File::options().write(true).open(wal).unwrap();
+            wal.set_len(new_len).unwrap();
+            self.shared.count("power cuts that lost writes");
+            if probe.storage.persisted_index() + 1 < probe.storage.log_range().end {
+                self.shared.count("power cuts during a sync");
+            }
+        } else {
+            self.shared.count("kills");
+        }
+
+        drop(probe);
+        self.close();
+        fs::remove_dir_all(&dir).unwrap();
+        fs::rename(image, dir).unwrap();
+    }
+}

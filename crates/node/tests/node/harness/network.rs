@@ -1,0 +1,216 @@
+//! The simulated clock, and a link with a bandwidth and a queue from each node to each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft::eraftpb::MessageType;
+use raft_rocks_node::Envelope;
+
+use super::link::{Link, LinkKind};
+
+/// The properties of all links. By default a message arrives at once.
+#[derive(Clone, Copy, Default)]
+pub struct Links {
+    pub bytes_per_second: Option<u64>,
+    pub latency: Duration,
+    /// The waiting bytes at which a link drops further messages.
+    pub queue_bytes: Option<u64>,
+    /// The size above which a link drops a message.
+    pub message_bytes_max: Option<u64>,
+    pub kind: LinkKind,
+}
+
+impl Links {
+    pub fn of(bytes_per_second: u64) -> Self {
+        Links {
+            bytes_per_second: Some(bytes_per_second),
+            ..Links::default()
+        }
+    }
+}
+
+/// The messages that were sent to one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    pub messages: u64,
+    pub bytes: u64,
+    /// The number of messages that contain entries.
+    pub with_entries: u64,
+    /// The number of whole snapshots, and of offers to send one in chunks.
+    pub snapshots: u64,
+    /// The bytes of data in whole snapshots and chunks.
+    pub snapshot_bytes: u64,
+    /// The number of messages that have exceeded the limit of the link.
+    pub oversized: u64,
+    pub peak_queue_bytes: u64,
+}
+
+/// An entry, a chunk or a whole snapshot, as it is sent to one node in one term.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    to: u64,
+    term: u64,
+    name: String,
+    is_chunk: bool,
+}
+
+/// The bytes of commands and snapshots in messages, with and without repetitions.
+///
+/// A node that restarts has lost its incomplete snapshot, and needs the same chunks again. One copy
+/// of each therefore counts in neither sum. Any further copy is a repetition.
+#[derive(Default)]
+pub struct Payload {
+    pub sent_bytes: u64,
+    pub distinct_bytes: u64,
+    known: BTreeSet<Part>,
+    /// The known chunks that were not sent since the last start of their receiver.
+    lost_chunks: BTreeSet<Part>,
+}
+
+impl Payload {
+    pub fn record(&mut self, envelope: &Envelope) {
+        let message = envelope.message();
+        let part = |name| Part {
+            to: message.to,
+            term: message.term,
+            name,
+            is_chunk: is_chunk(envelope),
+        };
+
+        if envelope.is_snapshot() {
+            // The text of a chunk's envelope names its snapshot and range.
+            let snapshot = message.get_snapshot();
+            let name = format!("{envelope:?} {}", snapshot.get_metadata().index);
+            self.add(part(name), snapshot.data.len());
+        } else if message.get_msg_type() == MessageType::MsgAppend {
+            for entry in &message.entries {
+                self.add(part(entry.index.to_string()), entry.data.len());
+            }
+        }
+    }
+
+    /// Notes that the node `id` has started, and so has none of the chunks that were sent to it.
+    pub fn record_start(&mut self, id: u64) {
+        let known = self.known.iter();
+        let chunks = known.filter(|part| part.to == id && part.is_chunk);
+        self.lost_chunks.extend(chunks.cloned());
+    }
+
+    fn add(&mut self, part: Part, len: usize) {
+        if self.lost_chunks.remove(&part) {
+            return;
+        }
+
+        self.sent_bytes += len as u64;
+        if self.known.insert(part) {
+            self.distinct_bytes += len as u64;
+        }
+    }
+}
+
+/// Returns whether an envelope has a part of a snapshot's data, which travels without metadata.
+pub fn is_chunk(envelope: &Envelope) -> bool {
+    envelope.is_snapshot() && envelope.message().get_snapshot().get_metadata().index == 0
+}
+
+/// Returns whether a message is lost.
+pub type Filter = Box<dyn FnMut(&Envelope) -> bool>;
+
+#[derive(Default)]
+pub struct Network {
+    pub now: Duration,
+    pub links: Links,
+    /// The nodes on one side of a partition.
+    pub cut_off: BTreeSet<u64>,
+    pub loses: Option<Filter>,
+    pub traffic: BTreeMap<u64, Traffic>,
+    /// The links by sender and receiver.
+    by_ends: BTreeMap<(u64, u64), Link>,
+    /// The messages with their senders, by receiver, time of arrival and number.
+    in_transit: BTreeMap<(u64, Duration, u64), (u64, Envelope)>,
+    sent: u64,
+}
+
+impl Network {
+    /// Counts a message as traffic, and passes it to its link unless the filter, its size or a
+    /// full queue drops it.
+    pub fn send(&mut self, from: u64, envelope: Envelope) {
+        let to = envelope.to();
+        self.transmit(from, to);
+
+        let encoded = envelope.to_bytes().unwrap();
+        let bytes = encoded.len() as u64;
+        let is_oversized = self.links.message_bytes_max.is_some_and(|max| bytes > max);
+        let traffic = self.traffic.entry(to).or_default();
+        traffic.messages += 1;
+        traffic.bytes += bytes;
+        traffic.with_entries += u64::from(!envelope.message().entries.is_empty());
+        traffic.snapshots += u64::from(envelope.is_snapshot() && !is_chunk(&envelope));
+        traffic.snapshot_bytes += envelope.message().get_snapshot().data.len() as u64;
+        traffic.oversized += u64::from(is_oversized);
+        if is_oversized || self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
+            return;
+        }
+
+        let link = self.by_ends.entry((from, to)).or_default();
+        let queued = link.queued_bytes();
+        if self.links.queue_bytes.is_some_and(|max| queued > max) {
+            return;
+        }
+        traffic.peak_queue_bytes = traffic.peak_queue_bytes.max(queued + bytes);
+
+        // The receiver gets a decoded copy, as it would from a real transport.
+        drop(envelope);
+        link.push(
+            self.links.kind,
+            Envelope::from_bytes(&encoded).unwrap(),
+            bytes,
+        );
+        self.transmit(from, to);
+    }
+
+    /// Brings a link to the current time, and schedules the arrival of its complete messages.
+    fn transmit(&mut self, from: u64, to: u64) {
+        let speed = self
+            .links
+            .bytes_per_second
+            .map_or(f64::INFINITY, |speed| speed as f64);
+        while let Some((end, envelope)) = self
+            .by_ends
+            .entry((from, to))
+            .or_default()
+            .pop(self.now, speed)
+        {
+            self.schedule(from, envelope, end + self.links.latency);
+        }
+    }
+
+    /// Lets a message arrive again at the next delivery.
+    pub fn put_back(&mut self, envelope: Envelope) {
+        self.schedule(envelope.message().from, envelope, self.now);
+    }
+
+    fn schedule(&mut self, from: u64, envelope: Envelope, arrival: Duration) {
+        self.sent += 1;
+        self.in_transit
+            .insert((envelope.to(), arrival, self.sent), (from, envelope));
+    }
+
+    /// Takes the messages that have arrived at a node, without those from beyond a partition.
+    pub fn receive(&mut self, to: u64) -> Vec<Envelope> {
+        let incoming = self.by_ends.keys().filter(|(_, receiver)| *receiver == to);
+        for (from, _) in Vec::from_iter(incoming.copied()) {
+            self.transmit(from, to);
+        }
+
+        let due = (to, Duration::ZERO, 0)..=(to, self.now, u64::MAX);
+        let mut arrived = Vec::new();
+        while let Some((&key, _)) = self.in_transit.range(due.clone()).next() {
+            let (from, envelope) = self.in_transit.remove(&key).unwrap();
+            if self.cut_off.contains(&from) == self.cut_off.contains(&to) {
+                arrived.push(envelope);
+            }
+        }
+        arrived
+    }
+}

@@ -1,0 +1,116 @@
+//! Transports that drop large messages.
+
+use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft::eraftpb::{Message, MessageType};
+use raft_rocks_node::Envelope;
+use raft_rocks_node::ErrorKind::InvalidInput;
+
+use crate::common::entry;
+use crate::common::logging::warnings;
+use crate::harness::counters::Place;
+use crate::harness::setup::{CLUSTER, KIB, MIB, Setup};
+use crate::harness::{Cluster, Node, assert_refused, command};
+
+const OPTION: &str = "envelope_bytes_max";
+const SMALLEST_LIMIT: u64 = 4 * KIB;
+
+/// Returns two nodes whose messages are bounded only by the smallest limit of envelopes.
+fn cluster_with_smallest_limit() -> Cluster {
+    let mut setup = Setup::new(Place::Memory);
+    setup.config.envelope_bytes_max = SMALLEST_LIMIT;
+    setup.config.raft.max_size_per_msg = u64::MAX;
+
+    let cluster = Cluster::with(2, setup);
+    cluster.network().links.message_bytes_max = Some(SMALLEST_LIMIT);
+    cluster
+}
+
+/// With the default options, the largest accepted command must pass a transport with the default
+/// limit of gRPC.
+///
+/// Regression: one command of 5 MiB blocked all later ones.
+#[test]
+fn command_above_the_limit_is_refused_and_the_largest_one_arrives() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    let limit = cluster.setup.config.envelope_bytes_max;
+    assert!(limit < 4 * MIB);
+    cluster.network().links.message_bytes_max = Some(limit);
+
+    let largest = limit - 256;
+    for bytes in [largest + 1, 5 * MIB] {
+        assert_refused(
+            cluster.node(1).propose(command(bytes)),
+            InvalidInput,
+            OPTION,
+        );
+    }
+    cluster.node(1).propose(command(largest)).unwrap();
+    cluster.propose(1);
+
+    assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [2; 3]);
+}
+
+/// Commands of one byte have the largest share of framing, which raft-rs does not count.
+#[test]
+fn batches_of_tiny_commands_stay_within_the_limit() {
+    let mut cluster = cluster_with_smallest_limit();
+
+    for _ in 0..5000 {
+        cluster.node(1).propose("x").unwrap();
+    }
+    cluster.settle();
+
+    assert_eq!(cluster.take_traffic(2).oversized, 0);
+    assert_eq!(cluster.count(2), 5000);
+}
+
+#[test]
+fn changes_and_forwarded_proposals_above_the_limit_are_refused() {
+    let mut cluster = cluster_with_smallest_limit();
+    let leader = cluster.node(1);
+
+    let changes = Vec::from_iter((3..1000).map(|id| (AddLearnerNode, id)));
+    assert_refused(leader.change_members(&changes), InvalidInput, OPTION);
+
+    let mut proposal = Message::default();
+    proposal.set_msg_type(MessageType::MsgPropose);
+    proposal.from = 2;
+    proposal.to = 1;
+    proposal.entries.push(entry(0, 0, command(SMALLEST_LIMIT)));
+    let envelope = Envelope::from_plain(CLUSTER, proposal).unwrap();
+    assert_refused(leader.step(envelope), InvalidInput, OPTION);
+
+    assert!(!leader.raw().has_ready());
+}
+
+/// The leader restarts with a lower limit before its follower has got a large entry.
+#[test]
+fn entry_that_is_in_the_log_already_is_sent_with_a_warning() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    cluster
+        .node(1)
+        .propose(command(2 * SMALLEST_LIMIT))
+        .unwrap();
+    cluster.output(1);
+
+    cluster.setup.config.envelope_bytes_max = SMALLEST_LIMIT;
+    cluster.start(1, Node::restart).unwrap();
+    let lines = warnings(|| cluster.wait_seconds(4));
+
+    assert_eq!(cluster.count(2), 1);
+    assert!(lines.iter().any(|line| line.contains(OPTION)), "{lines:?}");
+}
+
+#[test]
+fn start_refuses_a_limit_out_of_range() {
+    let mut cluster = Cluster::without_nodes(Place::Memory);
+    for limit in [0, SMALLEST_LIMIT - 1, u64::MAX] {
+        cluster.setup.config.envelope_bytes_max = limit;
+        assert_refused(cluster.start(1, Node::join), InvalidInput, OPTION);
+
+        let config = &cluster.setup.config;
+        assert_refused(config.check(), InvalidInput, OPTION);
+        assert!(config.command_bytes_max() <= limit);
+        assert!(config.membership_data_bytes_max() <= limit);
+    }
+}

@@ -1,0 +1,318 @@
+//! Scenarios of `DurableNode` as scripts: commands, and after `---` each message and outcome.
+//!
+//! A message is shown when it is sent, and stays in flight until `deliver` or `settle`. An entry is
+//! shown as `index@term`. A command in parentheses shows nothing.
+//!
+//! `UPDATE_GOLDENFILES=1 cargo test --test node scripts::` writes the expected results.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io::{Read, Write};
+
+use goldenscript::{Command, Runner};
+use raft::eraftpb::{ConfChangeType, Entry, EntryType, Message, MessageType};
+use raft_rocks::RaftMachineStorage;
+use raft_rocks_node::{
+    Context, DurableNode, Envelope, MachineResult, NodeConfig, RequestId, StateMachine,
+};
+use raft_rocks_testkit::{scratch, small_files};
+use tempfile::TempDir;
+
+use crate::harness::ELECTION_TICKS;
+
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
+
+/// A machine in memory that appends each command to a text, and returns the text's length.
+#[derive(Default)]
+struct Text(String);
+
+impl StateMachine for Text {
+    type Output = usize;
+
+    fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
+        if command.iter().all(u8::is_ascii_lowercase) {
+            return Ok(());
+        }
+        Err("only lowercase letters are allowed".into())
+    }
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<usize> {
+        self.0 += str::from_utf8(command)?;
+        Ok(self.0.len())
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(self.0.as_bytes())?)
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        self.0 = std::io::read_to_string(snapshot)?;
+        Ok(())
+    }
+}
+
+/// The first argument of a command is the id of its node, unless the description has another one.
+#[derive(Command)]
+enum Step {
+    /// Starts this number of initial members.
+    Bootstrap(u64),
+    /// Starts an empty node.
+    Join(u64),
+    /// Drops a node, and loses the messages to it.
+    Kill(u64),
+    Restart(u64),
+    Campaign(u64),
+    Propose(u64, String),
+    Read(u64),
+    /// Lets a leader add the node of the second argument as a learner.
+    AddLearner(u64, u64),
+    /// Lets a leader make the node of the second argument a voter.
+    Promote(u64, u64),
+    /// Lets a leader hand over to the node of the second argument.
+    HandOver(u64, u64),
+    /// Tells a node that the node of the second argument has ended.
+    ReportDead(u64, u64),
+    /// Creates a snapshot, and deletes all applied entries.
+    Compact(u64),
+    /// Lets the number of ticks in the second argument pass on a node.
+    Tick(u64, usize),
+    /// Delivers the messages in flight, but not their responses.
+    Deliver,
+    /// Delivers messages until none is in flight.
+    Settle,
+    /// Loses the messages in flight.
+    Lose,
+    /// Shows the state of each running node.
+    Status,
+}
+
+struct Cluster {
+    nodes: BTreeMap<u64, DurableNode<Text>>,
+    in_flight: Vec<Envelope>,
+    /// The description of each request without an outcome.
+    requests: BTreeMap<RequestId, String>,
+    /// The output of the current command.
+    lines: Vec<String>,
+    root: TempDir,
+}
+
+impl Cluster {
+    fn perform(&mut self, step: &Step) -> ScriptResult<()> {
+        match *step {
+            Step::Bootstrap(count) => self.bootstrap(count)?,
+            Step::Join(id) => {
+                let node = DurableNode::join(self.storage(id)?, config(id), Text::default())?;
+                self.start(id, node)?;
+            }
+            Step::Kill(id) => {
+                self.nodes.remove(&id);
+            }
+            Step::Restart(id) => {
+                let node = DurableNode::restart(self.storage(id)?, config(id), Text::default())?;
+                self.start(id, node)?;
+            }
+            Step::Campaign(id) => self.node(id).campaign(),
+            Step::Propose(id, ref command) => {
+                let request = self.node(id).propose(command.as_str())?;
+                self.requests.insert(request, format!("{command:?}"));
+            }
+            Step::Read(id) => {
+                let request = self.node(id).read();
+                self.requests.insert(request, "the read".into());
+            }
+            Step::AddLearner(id, other) => {
+                self.change(id, ConfChangeType::AddLearnerNode, other)?
+            }
+            Step::Promote(id, other) => self.change(id, ConfChangeType::AddNode, other)?,
+            Step::HandOver(id, other) => {
+                let request = self.node(id).hand_over_to(other)?;
+                self.requests.insert(request, "the handover".into());
+            }
+            Step::ReportDead(id, other) => self.node(id).report_dead(other),
+            Step::Compact(id) => self.node(id).compact_all()?,
+            Step::Tick(id, ticks) => {
+                for _ in 0..ticks {
+                    self.node(id).tick();
+                    self.handle_readies()?;
+                }
+            }
+            Step::Deliver => self.deliver()?,
+            Step::Settle => {
+                while !self.in_flight.is_empty() {
+                    self.deliver()?;
+                    self.handle_readies()?;
+
+                    // A leader sends a snapshot in the call after the one that has created it.
+                    self.handle_readies()?;
+                }
+            }
+            Step::Lose => self.in_flight.clear(),
+            Step::Status => self.lines.extend(self.nodes.values().map(describe_node)),
+        }
+
+        self.handle_readies()
+    }
+
+    fn node(&mut self, id: u64) -> &mut DurableNode<Text> {
+        self.nodes.get_mut(&id).expect("a running node")
+    }
+
+    fn storage(&self, id: u64) -> raft_rocks::Result<RaftMachineStorage> {
+        RaftMachineStorage::open_or_create(self.root.path().join(id.to_string()), small_files())
+    }
+
+    fn bootstrap(&mut self, count: u64) -> ScriptResult<()> {
+        let voters = Vec::from_iter(1..=count);
+        for &id in &voters {
+            let storage = self.storage(id)?;
+            let node = DurableNode::bootstrap(storage, config(id), Text::default(), &voters)?;
+            self.start(id, node)?;
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, id: u64, mut node: DurableNode<Text>) -> ScriptResult<()> {
+        node.set_election_timeout(ELECTION_TICKS)?;
+        self.nodes.insert(id, node);
+        Ok(())
+    }
+
+    fn change(&mut self, leader: u64, change: ConfChangeType, member: u64) -> ScriptResult<()> {
+        let request = self.node(leader).change_members(&[(change, member)])?;
+        self.requests.insert(request, "the change".into());
+        Ok(())
+    }
+
+    fn deliver(&mut self) -> ScriptResult<()> {
+        for envelope in std::mem::take(&mut self.in_flight) {
+            if let Some(receiver) = self.nodes.get_mut(&envelope.to()) {
+                receiver.step(envelope)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets each node do its work, and shows its messages and outcomes.
+    fn handle_readies(&mut self) -> ScriptResult<()> {
+        for (id, node) in &mut self.nodes {
+            let mut sent = Vec::new();
+            let outcomes = node.handle_readies(|envelope| sent.push(envelope))?;
+
+            // raft-rs visits the members in the order of a hash map.
+            sent.sort_by_key(Envelope::to);
+            for envelope in sent {
+                let message = describe_message(envelope.message());
+                self.lines
+                    .push(format!("{id} -> {}  {message}", envelope.to()));
+                self.in_flight.push(envelope);
+            }
+
+            for (request, outcome) in outcomes {
+                let request = self.requests.remove(&request).ok_or("a second outcome")?;
+                self.lines
+                    .push(format!("{id}: {request} ends as {outcome:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Runner for Cluster {
+    type Command = Step;
+
+    fn run(&mut self, step: &Step, _: &goldenscript::Context) -> ScriptResult<String> {
+        self.perform(step)?;
+        Ok(std::mem::take(&mut self.lines).join("\n"))
+    }
+}
+
+fn config(id: u64) -> NodeConfig {
+    NodeConfig::new("scripts", id)
+}
+
+fn describe_node(node: &DurableNode<Text>) -> String {
+    let status = node.status();
+    let log = status.first_index..status.last_index + 1;
+    format!(
+        "{}: {:?} term={} log={log:?} commit={} applied={} text={:?}",
+        status.id,
+        status.role,
+        status.term,
+        status.commit_index,
+        status.applied_index,
+        node.machine().0
+    )
+}
+
+/// Returns the type of a message, and the fields that matter for this type.
+fn describe_message(message: &Message) -> String {
+    let term = message.term;
+    let index = message.index;
+    let commit = message.commit;
+    let position = format!("{index}@{}", message.log_term);
+    let verdict = if message.reject { "rejected" } else { "ok" };
+
+    match message.get_msg_type() {
+        MessageType::MsgRequestPreVote => format!("PreVote term={term} last={position}"),
+        MessageType::MsgRequestPreVoteResponse => format!("PreVoteResponse term={term} {verdict}"),
+        MessageType::MsgRequestVote => format!("Vote term={term} last={position}"),
+        MessageType::MsgRequestVoteResponse => format!("VoteResponse term={term} {verdict}"),
+        MessageType::MsgAppend => {
+            let entries = Vec::from_iter(message.entries.iter().map(describe_entry)).join(", ");
+            format!("Append term={term} after={position} commit={commit} [{entries}]")
+        }
+        MessageType::MsgAppendResponse => {
+            format!("AppendResponse term={term} index={index} {verdict}")
+        }
+        MessageType::MsgHeartbeat => format!("Heartbeat term={term} commit={commit}"),
+        MessageType::MsgHeartbeatResponse => format!("HeartbeatResponse term={term}"),
+        MessageType::MsgReadIndex => "ReadIndex".to_owned(),
+        MessageType::MsgReadIndexResp => format!("ReadIndexResponse index={index}"),
+        MessageType::MsgTimeoutNow => format!("TimeoutNow term={term}"),
+        MessageType::MsgSnapshot => {
+            let snapshot = message.get_snapshot();
+            let metadata = snapshot.get_metadata();
+            let text = String::from_utf8_lossy(&snapshot.data);
+            format!(
+                "Snapshot term={term} at={}@{} text={text:?}",
+                metadata.index, metadata.term
+            )
+        }
+
+        // `Envelope::message` explains why these two have types that are local in raft-rs.
+        MessageType::MsgCheckQuorum => {
+            let commands = Vec::from_iter(message.entries.iter().map(text_of)).join(", ");
+            format!("Forward term={term} number={index} [{commands}]")
+        }
+        MessageType::MsgUnreachable => format!("Refusal term={term} number={index}"),
+        other => panic!("no script expects a {other:?}"),
+    }
+}
+
+fn describe_entry(entry: &Entry) -> String {
+    let content = match entry.get_entry_type() {
+        EntryType::EntryNormal if entry.data.is_empty() => "empty".to_owned(),
+        EntryType::EntryNormal => text_of(entry),
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => "change".to_owned(),
+    };
+    format!("{}@{} {content}", entry.index, entry.term)
+}
+
+fn text_of(entry: &Entry) -> String {
+    format!("{:?}", String::from_utf8_lossy(&entry.data))
+}
+
+#[test]
+fn scripts_have_their_results() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/scripts");
+    for script in std::fs::read_dir(dir).unwrap() {
+        let mut cluster = Cluster {
+            nodes: BTreeMap::new(),
+            in_flight: Vec::new(),
+            requests: BTreeMap::new(),
+            lines: Vec::new(),
+            root: scratch().unwrap(),
+        };
+        goldenscript::run(&mut cluster, script.unwrap().path()).unwrap();
+    }
+}

@@ -1,0 +1,180 @@
+//! Leaders whose disks are too small for everything that their slow members need.
+
+use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft_rocks::BulkWrite;
+use raft_rocks_node::{DurableNode, Envelope};
+use raft_rocks_testkit::{settle, until_blocking};
+
+use super::{Map, ROW_BYTES, Service, command_for, mib, on_disks_of, on_service};
+use crate::common::disks::leave_free;
+use crate::common::logging::{lines, warnings};
+use crate::harness::ELECTION_TICKS;
+use crate::harness::network::{Links, is_chunk};
+use crate::harness::setup::{MBIT, MIB};
+
+const TICKS_PER_SECOND: u64 = ELECTION_TICKS as u64;
+
+/// Overwrites random rows at a fixed rate.
+struct Load {
+    state_bytes: u64,
+    bytes_per_second: u64,
+}
+
+impl Load {
+    /// Proposes one command per tick, and returns the number of refusals. Time is simulated, so the
+    /// test waits for the store's background work, which keeps up with the real rate.
+    fn run(&self, service: &mut Service, seconds: u64) -> u64 {
+        let rows = self.bytes_per_second / TICKS_PER_SECOND / ROW_BYTES;
+        let mut refusals = 0;
+        for _ in 0..seconds * TICKS_PER_SECOND {
+            let numbers = (0..rows).map(|_| fastrand::u64(..self.state_bytes / ROW_BYTES));
+            let leader = service.group.node(1);
+            if let Err(error) = leader.propose(command_for(&Vec::from_iter(numbers))) {
+                assert!(error.is_storage_full(), "{error}");
+                refusals += 1;
+            }
+
+            let store = leader.storage().store().clone();
+            service.group.tick();
+            settle(&store);
+            store.wait_for_reclaiming();
+        }
+        refusals
+    }
+}
+
+fn add_learner(service: &mut Service, id: u64, mbit: u64) {
+    let group = &mut service.group;
+    group.network.links = Links::of(mib(mbit * MBIT) / MIB);
+    group.distant.push(id);
+
+    let (storage, mut config) = group.open(id);
+    config.in_flight_bytes = mib(8);
+    config.raft.max_size_per_msg = mib(1) / 4;
+    group
+        .nodes
+        .insert(id, DurableNode::join(storage, config, Map).unwrap());
+    group
+        .node(1)
+        .change_members(&[(AddLearnerNode, id)])
+        .unwrap();
+}
+
+fn count_lines(lines: &[String], words: &str) -> usize {
+    lines.iter().filter(|line| line.contains(words)).count()
+}
+
+/// The disk has the documented size. The learner would need 105 seconds for its snapshot.
+///
+/// Regression: the leader refused writes, and then finished the useless transfer.
+#[test]
+fn slow_learner_is_given_up_before_a_write_is_refused() {
+    on_disks_of(mib(1012), 1, |service, _| {
+        let load = Load {
+            state_bytes: mib(100),
+            bytes_per_second: mib(6),
+        };
+        service.write(load.state_bytes);
+        add_learner(service, 2, 8);
+
+        let lines = warnings(|| assert_eq!(load.run(service, 120), 0));
+
+        println!("{lines:#?}");
+        assert!(count_lines(&lines, "gives up node 2") > 0);
+        assert_eq!(service.group.node(2).status().applied_index, 0);
+
+        service.group.network.links = Links::default();
+        service.wait_until_applied();
+    });
+}
+
+/// Regression: the second learner's snapshot replaced that of the first, which stayed open. Writes
+/// paused, and both transfers were repeated.
+#[test]
+fn second_learner_waits_if_two_snapshots_do_not_fit() {
+    on_service(1, |service, _| {
+        let load = Load {
+            state_bytes: mib(250),
+            bytes_per_second: mib(2),
+        };
+        service.write(load.state_bytes);
+
+        let mut refusals = 0;
+        let lines = lines(log::Level::Debug, || {
+            add_learner(service, 2, 100);
+            refusals += load.run(service, 2);
+            add_learner(service, 3, 100);
+            refusals += load.run(service, 60);
+        });
+
+        println!("writes were refused in {refusals} ticks");
+        assert_eq!(count_lines(&lines, "sends the snapshot"), 2);
+        assert!(refusals < TICKS_PER_SECOND);
+        let followers = service.group.node(1).status().followers;
+        assert!(followers.iter().all(|follower| follower.is_caught_up));
+    });
+}
+
+/// Node 2 responds to heartbeats. It either requests nothing, as with a full disk, or repeats its
+/// requests in vain.
+///
+/// Regression: its snapshot stayed open, and the second learner waited without limit.
+#[test]
+fn stalled_transfer_does_not_hold_up_another() {
+    for is_lost in [Envelope::is_snapshot, is_chunk] {
+        on_service(1, |service, _| {
+            service.write(mib(250));
+            settle(service.group.node(1).storage().store());
+            service.group.network.loses = Some(Box::new(move |envelope| {
+                envelope.to() == 2 && is_lost(envelope)
+            }));
+            let load = Load {
+                state_bytes: mib(250),
+                bytes_per_second: mib(1),
+            };
+
+            add_learner(service, 2, 1000);
+            load.run(service, 2);
+            add_learner(service, 3, 1000);
+            load.run(service, 15);
+            assert!(service.group.node(3).status().applied_index > 0);
+
+            service.group.network.loses = None;
+            service.group.wait_seconds(20);
+            service.wait_until_applied();
+        });
+    }
+}
+
+/// Node 3 responds to heartbeats, but lags. A full leader may give it up only while node 2 is live.
+#[test]
+fn full_leader_keeps_the_entries_that_its_majority_needs() {
+    for is_needed in [true, false] {
+        on_service(3, |service, disk| {
+            service.group.distant.push(3);
+            service.group.network.loses = Some(Box::new(|envelope| {
+                let message = envelope.message();
+                !message.entries.is_empty() || envelope.is_snapshot()
+            }));
+            let needed_index = service.group.node(3).status().last_index + 1;
+            service.write(mib(8));
+            if is_needed {
+                service.group.nodes.remove(&2);
+            }
+            service.group.wait_seconds(2);
+
+            let store = service.group.node(1).storage().store().clone();
+            leave_free(disk, 2 * MIB);
+            until_blocking("a refusal", || {
+                store.check_space(BulkWrite::Entries, 1).err()
+            });
+            for _ in 0..ELECTION_TICKS - 1 {
+                service.group.tick();
+                store.wait_for_reclaiming();
+            }
+
+            let first_index = service.group.node(1).status().first_index;
+            assert_eq!(first_index <= needed_index, is_needed);
+        });
+    }
+}

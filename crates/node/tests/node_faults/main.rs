@@ -1,0 +1,17 @@
+//! `DurableNode` on small disks. `make crash` runs the same tests with more rounds.
+#![cfg(target_os = "linux")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a test may stop"
+)]
+
+#[path = "../../../../tests/common/mod.rs"]
+mod common;
+#[path = "../node/harness/mod.rs"]
+mod harness;
+
+mod disk_space;
+
+raft_rocks_testkit::private_mounts!();

@@ -1,0 +1,369 @@
+//! Column families that belong to one group.
+//!
+//! A *row* is a key and its value in a column family of the application. If a group keeps its state
+//! as rows, a received snapshot has to replace them all, so nothing else may live in these
+//! families. The claim enforces that, and a single writer also makes two shortcuts safe: scans skip
+//! known runs of tombstones, and [`ranges`] turns short deleted ranges into single deletions.
+
+mod ranges;
+
+use std::fmt;
+use std::io::{Read, Seek};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{Batch, RaftMachineStorage, StoreInner};
+use crate::error::{Error, ErrorKind, Result};
+use crate::format::rows::{self, Decoder};
+use crate::log::batch::SyncNeed;
+use crate::rocks::db::Db;
+use crate::rocks::db::empty_ranges::{EmptyRangeCache, EmptyRanges};
+use crate::rocks::db::reader::DatabaseReader;
+use crate::rocks::records::application::{RowBuffer, RowChange};
+use crate::rocks::space::rule::BulkWrite;
+
+/// The size of one write of an import.
+const IMPORT_WRITE_BYTES: usize = 4 << 20;
+
+/// The bytes that an SST file adds to a row: sequence number, lengths, filter and index.
+const SST_ROW_OVERHEAD_BYTES: u64 = 16;
+
+/// The column families that hold the state of one group, from
+/// [`claim_families`](RaftMachineStorage::claim_families).
+///
+/// Only this value can change their rows, and it can replace them all by an
+/// [export](crate::PinnedReader::export) of another member. Like a handle, it keeps its store open.
+///
+/// ```
+/// # use raft_rocks::{RaftMachineStorage, StoreOptions};
+/// # let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
+/// let options = StoreOptions::default().with_column_families(["data"]);
+/// let leader = RaftMachineStorage::create(&dirs[0], options.clone())?;
+/// let follower = RaftMachineStorage::create(&dirs[1], options)?;
+///
+/// let rows = leader.claim_families(&["data"])?;
+/// rows.write(leader.batch().put("data", "colour", "blue"))?;
+///
+/// // A real node exports to `stage_snapshot`, and imports from `open_snapshot`.
+/// let mut export = Vec::new();
+/// leader.store().pinned_reader().export(rows.names(), &mut export)?;
+///
+/// let copy = follower.claim_families(&["data"])?;
+/// copy.import(export.as_slice())?;
+/// assert_eq!(copy.reader().get("data", "colour")?, Some(b"blue".to_vec()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// Invariants:
+/// 1. No family of a store has two owners, because an import deletes all its rows.
+/// 2. While this value exists, only [`write`](Self::write) changes the rows. Any other write was in
+///    RocksDB before the claim returned, or is refused.
+/// 3. A scan skips only keys without a row. A write therefore keeps the cache of such keys locked
+///    until RocksDB has the write.
+pub struct OwnedFamilies {
+    storage: RaftMachineStorage,
+    /// Sorted, and without repetitions.
+    names: Vec<String>,
+    empty_ranges: EmptyRangeCache,
+    /// Serializes the writes, because each reads the keys of the ranges that it deletes.
+    writer: Mutex<()>,
+}
+
+/// # Column families of a group
+impl RaftMachineStorage {
+    /// Makes the result the only writer of these
+    /// [column families](crate::StoreOptions::column_families), until it is dropped.
+    ///
+    /// The call waits for the writes in progress, so it returns families whose rows are at rest.
+    /// The store does not record the claim: after an open, each group claims its families again.
+    ///
+    /// # Errors
+    /// Nothing was claimed after these errors:
+    /// - [`ErrorKind::InvalidInput`]: `names` is empty, a family is not one of the application's,
+    ///   a family already has an owner, or this group already owns families. After
+    ///   [`open_with_db`](crate::RaftStore::open_with_db), no family can be claimed.
+    /// - [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for [`Batch::write`].
+    pub fn claim_families(&self, names: &[&str]) -> Result<OwnedFamilies> {
+        let store = &self.store.inner;
+        store.commits.check_thread()?;
+        self.group.log.check_writable()?;
+        check_claimable(&store.db, names)?;
+
+        let mut names = Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
+        names.sort_unstable();
+        names.dedup();
+
+        store.db.owners.claim(self.group_id(), &names)?;
+        let families = OwnedFamilies {
+            storage: self.clone(),
+            empty_ranges: EmptyRangeCache::new(&names),
+            writer: Mutex::default(),
+            names,
+        };
+
+        // Let the writes finish that were accepted before the claim (invariant 2). After an error,
+        // the drop of `families` releases the claim.
+        store.wait_for_encoded_writes()?;
+        Ok(families)
+    }
+}
+
+fn check_claimable(db: &Db, names: &[&str]) -> Result<()> {
+    if names.is_empty() {
+        let reason = "there is no column family; name at least one";
+        return Err(Error::invalid("families", reason));
+    }
+
+    for name in names {
+        if !db.families.of_application().any(|known| known == name) {
+            let reason = format!(
+                "the column family {name:?} is none of the application; pass it in \
+                 StoreOptions::column_families, and do not use open_with_db"
+            );
+            return Err(Error::invalid("families", reason));
+        }
+    }
+    Ok(())
+}
+
+/// # Reads and writes
+impl OwnedFamilies {
+    /// Returns the names of the families, sorted.
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    /// Returns a reader whose scans of these families skip the deleted keys that an earlier scan
+    /// has passed. A queue that scans for its first row thus needs no cursor.
+    ///
+    /// A scan may see some of the writes that follow its start. For a consistent view next to
+    /// writes, use [`pinned`](DatabaseReader::pinned).
+    pub fn reader(&self) -> DatabaseReader<'_> {
+        DatabaseReader::with_cache(self.db(), &self.empty_ranges)
+    }
+
+    /// Writes a batch of the owning group as [`Batch::write_unsynced`] does, and lets it change
+    /// these families. Put the applied index into the same batch.
+    ///
+    /// A deleted range with fewer than 256 rows becomes a deletion of each, which later reads pass
+    /// more cheaply. For that, the range has to precede the batch's puts to its family.
+    ///
+    /// # Errors
+    /// As `write_unsynced`. [`ErrorKind::InvalidInput`]: the batch is of another group; nothing was
+    /// written.
+    pub fn write(&self, mut batch: Batch<'_>) -> Result<()> {
+        if !Arc::ptr_eq(batch.log(), &self.storage.group.log) {
+            let reason = "it is of another group; take it from the group that owns the families";
+            return Err(Error::invalid("batch", reason));
+        }
+
+        // A callback of the store would wait here for a writer that waits for the callback.
+        self.storage.store.inner.commits.check_thread()?;
+        let _writer = self.writer.lock();
+
+        let parts = batch.rare_parts();
+        parts.family_owner = Some(self.storage.group_id());
+
+        let mut locked_caches = Vec::new();
+        for (family, cache) in self.empty_ranges.iter() {
+            let changes = &mut parts.application;
+            let emptied_ranges = ranges::expand_short_ranges(&self.reader(), family, changes);
+
+            let mut cache = cache.lock();
+            ranges::update_cache(&mut cache, family, emptied_ranges, changes);
+            locked_caches.push(cache);
+        }
+
+        let result = batch.write_unsynced();
+        if result.is_err() {
+            // The caches have the deleted ranges as empty, although their rows remain.
+            for mut cache in locked_caches {
+                *cache = EmptyRanges::default();
+            }
+        }
+        result
+    }
+
+    fn db(&self) -> &Db {
+        &self.storage.store.inner.db
+    }
+}
+
+/// # Imports
+impl OwnedFamilies {
+    /// Checks the version and the families of an [export](crate::PinnedReader::export), without
+    /// reading its rows. Returns an estimate of the bytes that they will take in SST files.
+    ///
+    /// Call it before you pass a received snapshot to raft-rs, which cannot refuse it later.
+    /// `export` must contain nothing else, and be at its start.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: the data is no export, is one of a later version, or has rows
+    ///   in a family that is not among these.
+    /// - The error of a [`SnapshotReader`](crate::SnapshotReader), or [`ErrorKind::Io`] for that of
+    ///   another reader.
+    pub fn check_import(&self, mut export: impl Read + Seek) -> Result<u64> {
+        Decoder::begin(&mut export, &self.names)?;
+        let sizes = rows::read_sizes(&mut export)?;
+
+        // The keys and values never take more than their uncompressed size.
+        let data_bytes = sizes.raw_bytes.min(sst_data_bytes_max(sizes.export_bytes));
+        Ok(sst_bytes(data_bytes, sizes.rows))
+    }
+
+    /// Replaces all rows of these families by those of an [export](crate::PinnedReader::export).
+    ///
+    /// **The call is neither atomic nor synced.** Keep the snapshot, and record the end of the
+    /// import in a later write, such as a [metadata record](Batch::put_metadata). If that record is
+    /// missing after a restart, repeat the import.
+    ///
+    /// If the disk has little space compared with the group's stored snapshot, the call first frees
+    /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
+    ///
+    /// # Errors
+    /// As [`check_import`](Self::check_import) and [`write`](Self::write), and
+    /// [`ErrorKind::InvalidInput`] if the export is truncated or malformed. The rows stay unchanged
+    /// if `check_import` refuses the version or the families. After any other error they are
+    /// incomplete, until an import succeeds.
+    pub fn import(&self, mut export: impl Read) -> Result<()> {
+        let (mut decoder, families) = Decoder::begin(&mut export, &self.names)?;
+
+        self.delete_all_rows()?;
+        self.free_deleted_rows()?;
+
+        for family in families {
+            self.import_family(family, &mut decoder)?;
+        }
+        decoder.finish()
+    }
+
+    /// Writes the next family of an export, in parts of about [`IMPORT_WRITE_BYTES`].
+    ///
+    /// The rows go through the WAL. An ingestion of SST files would take sequence numbers outside
+    /// of it, which loses later writes if WALs are recycled.
+    fn import_family(&self, family: &str, decoder: &mut Decoder<'_>) -> Result<()> {
+        let mut has_more = true;
+        while has_more {
+            let mut part = RowBuffer::with_capacity(IMPORT_WRITE_BYTES);
+            while has_more && part.memtable_bytes() < IMPORT_WRITE_BYTES {
+                has_more = decoder.read_rows(|key, value| part.push(key, value))?;
+            }
+
+            let batch = self.storage.batch();
+            self.write(batch.change_rows(family.to_owned(), RowChange::PutAll(part)))?;
+
+            let group = self.storage.group_id();
+            log::trace!("group {group}: restored {} rows", decoder.row_count());
+        }
+        Ok(())
+    }
+
+    fn delete_all_rows(&self) -> Result<()> {
+        let mut batch = self.storage.batch();
+        for family in &self.names {
+            batch = batch.delete_range(family, ..);
+        }
+        self.write(batch)?;
+
+        // Each family is one cached range now. If the export leaves a family empty, each later put
+        // would have to split that range.
+        self.empty_ranges.clear();
+
+        let group = self.storage.group_id();
+        log::trace!("group {group}: deleted the rows of {:?}", self.names);
+        Ok(())
+    }
+
+    /// Compacts the families to free their disk space, unless the disk has plenty for the new rows.
+    fn free_deleted_rows(&self) -> Result<()> {
+        /// Imported rows take less than this multiple of their export's size, even if they are tiny.
+        const PLENTY_FACTOR: u64 = 16;
+
+        // The store doubles the size of a write of entries, for the WAL and an SST file, so ask it
+        // for half of the space.
+        let store = self.storage.store();
+        let half_of_plenty = PLENTY_FACTOR / 2 * self.storage.snapshot_bytes();
+        let space_check = store.check_space(BulkWrite::Entries, half_of_plenty);
+        if space_check.is_ok() {
+            return Ok(());
+        }
+
+        for family in &self.names {
+            match store.compact_family(family) {
+                // A reader of the application pins the old rows. The new ones may fit all the same.
+                Err(error) if error.kind() == ErrorKind::StorageFull => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// # Sizes
+impl OwnedFamilies {
+    /// Returns the bytes of the families' SST files and memtables, including replaced rows.
+    pub fn bytes(&self) -> u64 {
+        let families = &self.db().families;
+        let sizes = self.names.iter().map(|name| families.family_bytes(name));
+        sizes.sum()
+    }
+
+    /// Estimates the bytes of disk space that another member needs for an export of the present
+    /// rows, and for the rows that it imports from that.
+    pub fn transfer_bytes(&self) -> u64 {
+        let families = &self.db().families;
+        let row_counts = self.names.iter().map(|name| families.row_count(name));
+
+        let export_bytes = self.bytes();
+        export_bytes + sst_bytes(sst_data_bytes_max(export_bytes), row_counts.sum())
+    }
+
+    /// Returns the bytes of disk space that the deletion of all rows would free. SST files that a
+    /// backup keeps through a hard link do not count.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Failed`]: RocksDB cannot list its files.
+    pub fn reclaimable_bytes(&self) -> Result<u64> {
+        self.db().families.unlinked_sst_bytes(&self.names)
+    }
+}
+
+impl Drop for OwnedFamilies {
+    fn drop(&mut self) {
+        self.db().owners.release(&self.names);
+    }
+}
+
+impl fmt::Debug for OwnedFamilies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnedFamilies")
+            .field("group", &self.storage.group_id())
+            .field("names", &self.names)
+            .finish_non_exhaustive()
+    }
+}
+
+impl StoreInner {
+    /// Waits until RocksDB has each write that has passed its checks before this call.
+    fn wait_for_encoded_writes(&self) -> Result<()> {
+        // A write keeps its group locked from its checks until it is in the queue.
+        for log in self.groups.logs() {
+            log.wait_for_writer();
+        }
+
+        // All these writes are now queued. Wait for them, without asking for a sync.
+        self.commits.barrier(SyncNeed::No)
+    }
+}
+
+/// Returns the most bytes that the keys and values of an export take in SST files. They can exceed
+/// the export, because RocksDB compresses a block only if that saves an eighth.
+fn sst_data_bytes_max(export_bytes: u64) -> u64 {
+    export_bytes / 7 * 8
+}
+
+/// Estimates the size of SST files with this many rows, whose keys and values take `data_bytes`.
+fn sst_bytes(data_bytes: u64, rows: u64) -> u64 {
+    data_bytes.saturating_add(rows.saturating_mul(SST_ROW_OVERHEAD_BYTES))
+}
