@@ -220,7 +220,7 @@ fn unit_tests_and_declarations_are_no_imports() {
     assert_eq!(circles(&imports), [[""; 0]; 0]);
 }
 
-/// Tests the checker itself. It must report both breaches of a made-up crate, and no allowed import.
+/// Tests the checker itself, on a made-up crate with two breaches and one allowed import.
 #[test]
 fn upward_import_and_unknown_module_are_found() {
     let files = in_memory(&[
