@@ -1,5 +1,5 @@
 //! Tells the crate which RocksDB it is built for, and stops the build on an unsupported system with
-//! one error. With the feature `docs`, it also converts the book to a module.
+//! one error. With the feature `docs`, it also converts the first part of the book to a module.
 
 use std::path::Path;
 use std::{env, fs, io};
@@ -50,7 +50,7 @@ fn rocksdb_version() -> Option<[u32; 3]> {
     Some([number("MAJOR")?, number("MINOR")?, number("PATCH")?])
 }
 
-/// Writes the module `docs`, with a submodule for each page in the book's table of contents.
+/// Writes the module `docs`, with a submodule for each page on the store in the table of contents.
 fn write_docs_module() -> io::Result<()> {
     let out = env::var("OUT_DIR").map_err(io::Error::other)?;
     let attribute = |page: &str| {
@@ -61,7 +61,7 @@ fn write_docs_module() -> io::Result<()> {
     let mut code = attribute("README.md")? + &attribute("SUMMARY.md")? + "pub mod docs {\n";
     for line in fs::read_to_string("docs/SUMMARY.md")?.lines() {
         if let Some((_, page, _)) = split_at_link(line)
-            && page != "README.md"
+            && page.starts_with("store/")
         {
             code += &format!("{}pub mod {} {{}}\n", attribute(page)?, module_name(page));
         }
@@ -69,14 +69,20 @@ fn write_docs_module() -> io::Result<()> {
     fs::write(Path::new(&out).join("docs.rs"), code + "}\n")
 }
 
-/// Returns the text of a page in which the links to other files of the book work in rustdoc.
+/// Returns the text of a page in which the links to other files of the book work in rustdoc. A link
+/// to a page that the module lacks becomes plain text.
 fn with_rustdoc_links(page: &str) -> io::Result<String> {
     let page = Path::new("docs").join(page);
     let text = fs::read_to_string(&page)?;
     let mut converted = String::new();
     let mut rest = text.as_str();
     while let Some((before, target, after)) = split_at_link(rest) {
-        converted += &format!("{before}]({})", rustdoc_target(&page, target)?);
+        if is_left_out(target) {
+            let (text, label) = before.rsplit_once('[').unwrap_or(("", before));
+            converted += &format!("{text}{label}");
+        } else {
+            converted += &format!("{before}]({})", rustdoc_target(&page, target)?);
+        }
         rest = after;
     }
     Ok(converted + rest)
@@ -87,6 +93,13 @@ fn split_at_link(text: &str) -> Option<(&str, &str, &str)> {
     let (before, rest) = text.split_once("](")?;
     let (target, after) = rest.split_once(')')?;
     Some((before, target, after))
+}
+
+/// Returns whether a link leads beyond the book's first part. A heading in the table of contents
+/// has an empty target.
+fn is_left_out(target: &str) -> bool {
+    let target = target.trim_start_matches("../");
+    target.is_empty() || target.starts_with("cluster/") || target.starts_with("bugs.md")
 }
 
 fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
