@@ -256,15 +256,15 @@ impl Call {
     }
 
     /// Runs `last_step` once the commands in progress have ended, or after an election timeout. New
-    /// commands wait until that step has ended.
+    /// commands wait until that step has ended, and those that wait for admission are refused.
     pub(crate) async fn after_commands<T>(&self, last_step: impl Future<Output = T>) -> T {
-        let _draining = self.shared.intake.draining.read().await;
+        let _draining = self.shared.intake.begin_draining();
 
         // Each running command holds a part of this budget, so the whole budget is free once all
         // have ended. New commands queue behind this reservation, even while it is incomplete.
         let mut reserving = pin!(self.shared.intake.commands.reserve_all());
-        let draining = Call::new(&self.shared, self.shared.options.election_timeout());
-        let _reservation = draining.wait("commands", &mut reserving).await;
+        let grace_period = Call::new(&self.shared, self.shared.options.election_timeout());
+        let _reservation = grace_period.wait("commands", &mut reserving).await;
 
         last_step.await
     }
@@ -365,5 +365,23 @@ mod tests {
         let last_step = async { commands.try_reserve(1) };
 
         assert!(call.after_commands(last_step).await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_drains_until_the_last_draining_call_is_cancelled() {
+        let call = call_without_thread();
+        let intake = &call.shared.intake;
+        let mut first = Box::pin(call.after_commands(pending::<()>()));
+        let mut second = Box::pin(call.after_commands(pending::<()>()));
+        for draining in [&mut first, &mut second] {
+            let result = tokio::time::timeout(Duration::from_secs(1), draining).await;
+            assert!(result.is_err());
+        }
+
+        drop(first);
+        assert!(intake.is_draining());
+
+        drop(second);
+        assert!(!intake.is_draining());
     }
 }

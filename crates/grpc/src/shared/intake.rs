@@ -1,7 +1,8 @@
 //! The limits on the inputs that a node takes.
 
 use parking_lot::Mutex;
-use tokio::sync::RwLock;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::net::budget::Budget;
 
@@ -16,8 +17,8 @@ pub(crate) struct Intake {
     pub other_requests: Budget,
     /// The calls of other processes, which are refused instead of waiting for this budget.
     pub remote_calls: Budget,
-    /// A call holds a read lock while it lets the commands in progress end before a stop.
-    pub draining: RwLock<()>,
+    /// The calls that let the commands in progress end before a stop.
+    draining_calls: TaskTracker,
     /// The reason for which the survivor of a forced cluster refuses commands, if it does.
     pub rival: Mutex<Option<String>>,
 }
@@ -29,8 +30,19 @@ impl Intake {
             commands: Budget::new(BUDGET_BYTES),
             other_requests: Budget::new(BUDGET_BYTES),
             remote_calls: Budget::new(BUDGET_BYTES),
-            draining: RwLock::default(),
+            draining_calls: TaskTracker::new(),
             rival: Mutex::default(),
         }
+    }
+
+    /// Makes the node's thread refuse the commands that wait for admission, until the returned
+    /// token is dropped. Several calls can drain at once, and each can be cancelled.
+    pub(crate) fn begin_draining(&self) -> TaskTrackerToken {
+        self.draining_calls.token()
+    }
+
+    /// Returns whether any call holds a token of [`begin_draining`](Self::begin_draining).
+    pub(crate) fn is_draining(&self) -> bool {
+        !self.draining_calls.is_empty()
     }
 }

@@ -123,7 +123,7 @@ impl Commands {
     /// Refuses the waiting commands before a stop, which would leave their outcomes unknown if they
     /// kept beginning.
     fn refuse_if_draining(&mut self) {
-        if self.shared.intake.draining.try_write().is_ok() {
+        if !self.shared.intake.is_draining() {
             return;
         }
 
