@@ -30,6 +30,9 @@ const CHUNK_OVERHEAD_BYTES: usize = 144;
 /// The capacity, in chunks, that even an almost empty cache keeps allocated.
 const CHUNKS_KEPT: usize = 8;
 
+/// An index beyond every log. [Pinning](EntryCache::pin) the entries from it on pins none.
+pub(crate) const NO_PINNED_INDEX: u64 = u64::MAX;
+
 /// The byte range of each entry in an encoded write. A single range needs no allocation: most
 /// appends of a store with many groups have one entry.
 pub(crate) type ByteRanges = SmallVec<[Range<usize>; 1]>;
@@ -89,8 +92,7 @@ impl Chunk {
 /// A chunk and its age.
 struct CachedChunk {
     chunk: Chunk,
-    /// The chunk's position in the [`budget`]; older chunks have lower ones. It has no meaning once
-    /// the chunk has expired.
+    /// The bytes that the [`budget`] had counted before this chunk, which tell its age.
     position: u64,
 }
 
@@ -106,12 +108,12 @@ pub(crate) struct EntryCache {
     chunks: VecDeque<CachedChunk>,
     /// The number of chunks at the front of `chunks` that have expired.
     expired_chunks: usize,
-    /// Entries from this index on are not evicted.
+    /// The first entry that must not be evicted, or [`NO_PINNED_INDEX`].
     pinned_from: u64,
     budget: Arc<CacheBudget>,
     /// The handle through which the budget locks and shrinks this cache.
     owner: Weak<dyn CacheOwner>,
-    /// The position at which the budget lists this cache.
+    /// The position at which the budget lists this cache, or `None` if the list lacks it.
     listed_at: Option<u64>,
 }
 
@@ -120,15 +122,15 @@ impl EntryCache {
         EntryCache {
             chunks: VecDeque::new(),
             expired_chunks: 0,
-            pinned_from: u64::MAX,
+            pinned_from: NO_PINNED_INDEX,
             budget,
             owner,
             listed_at: None,
         }
     }
 
-    /// Pins the entries from `index` on, and unpins all earlier entries; `u64::MAX` unpins
-    /// everything. Drops the expired chunks that are no longer pinned.
+    /// Pins the entries from `index` on, and unpins all earlier entries. Drops the expired chunks
+    /// that are no longer pinned.
     #[inline]
     pub(crate) fn pin(&mut self, index: u64) {
         self.pinned_from = index;
@@ -152,17 +154,24 @@ impl EntryCache {
             }
         }
 
-        if let Some(position) = self.budget.add(chunk.cost()) {
-            self.chunks.push_back(CachedChunk { chunk, position });
-            self.ensure_listed();
-            return;
+        match self.budget.add(chunk.cost()) {
+            Some(position) => {
+                self.chunks.push_back(CachedChunk { chunk, position });
+                self.ensure_listed();
+            }
+            None => self.append_oversized(chunk),
         }
+    }
 
-        // The chunk is larger than the whole budget, so it expires at once and needs no position.
+    /// Appends a chunk that is larger than the whole budget. The budget never counts it, so it is
+    /// expired from the start, and stays only as long as it has pinned entries.
+    fn append_oversized(&mut self, chunk: Chunk) {
         // The older chunks have to expire with it, because the cache must not have a gap.
         self.expire_while(|_| true);
-        self.chunks.push_back(CachedChunk { chunk, position: 0 });
-        self.expired_chunks += 1;
+
+        let position = self.budget.next_position();
+        self.chunks.push_back(CachedChunk { chunk, position });
+        self.expired_chunks = self.chunks.len();
         self.drop_expired();
     }
 
@@ -254,7 +263,11 @@ impl EntryCache {
     /// because another cache may have older chunks. The budget takes the cache off its list before
     /// the call, so the cache lists itself again at the end.
     pub(crate) fn shrink(&mut self) {
-        let listed_position = self.listed_at.take().unwrap_or(0);
+        let Some(listed_position) = self.listed_at.take() else {
+            // The budget counts no chunk of an unlisted cache.
+            return;
+        };
+
         let last_evictable = self.budget.evictable_with(listed_position);
         while let Some(CachedChunk { chunk, position }) = self.chunks.get(self.expired_chunks)
             && *position <= last_evictable
@@ -516,7 +529,7 @@ mod tests {
         cache.lock().pin(6);
         assert_eq!(cached_indexes(&cache), [6, 7]);
 
-        cache.lock().pin(u64::MAX);
+        cache.lock().pin(NO_PINNED_INDEX);
         assert_eq!(cached_indexes(&cache), [] as [u64; 0]);
     }
 
@@ -617,7 +630,7 @@ mod tests {
                 cache.lock().compact(index);
                 log.start = index;
             }
-            2 => cache.lock().pin(u64::MAX),
+            2 => cache.lock().pin(NO_PINNED_INDEX),
             kind => {
                 // An append replaces up to two entries at the end of the log.
                 let from = index.max(log.end.saturating_sub(2));
@@ -625,7 +638,7 @@ mod tests {
 
                 // Some appends pin their entries, and all do while earlier entries are pinned.
                 let pinned_from = cache.lock().pinned_from;
-                if kind == 3 || pinned_from < u64::MAX {
+                if kind == 3 || pinned_from != NO_PINNED_INDEX {
                     cache.lock().pin(pinned_from.min(from));
                 }
                 append(cache, chunk(from..log.end, random.usize(..200)));

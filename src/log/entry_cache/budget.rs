@@ -29,7 +29,7 @@ pub(crate) trait CacheOwner: Send + Sync {
 /// one needs none.
 ///
 /// Invariants:
-/// 1. Each chunk has a unique position: the bytes that were added before it.
+/// 1. Each counted chunk has a unique position: the bytes that were added before it.
 /// 2. A cache with counted chunks is listed once, at or before the position of the oldest one,
 ///    except while [`trim`](Self::trim) calls its owner.
 /// 3. After a trim, the counted chunks of all earlier writes need at most `bytes_max` bytes.
@@ -105,6 +105,11 @@ impl CacheBudget {
 
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Some(self.added.fetch_add(bytes as u64, Ordering::Relaxed))
+    }
+
+    /// Returns the position that the next counted chunk will get.
+    pub(super) fn next_position(&self) -> u64 {
+        self.added.load(Ordering::Relaxed)
     }
 
     /// Stops counting chunks of this total size.

@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 
 use crate::format::record::SnapshotFile;
+use crate::log::entry_cache::NO_PINNED_INDEX;
 
-/// An index beyond every log. As a first changed index, it means that no entry is changed.
-pub(super) const NO_CHANGED_INDEX: u64 = u64::MAX;
+/// The first changed index of a write that changes no entry, and therefore pins none.
+pub(super) const NO_CHANGED_INDEX: u64 = NO_PINNED_INDEX;
 
 /// The submitted writes of a group that are not acknowledged yet.
 ///
@@ -37,12 +38,12 @@ struct LogChange {
 }
 
 impl PendingWrites {
-    /// Returns the first index whose entry may not be in RocksDB yet, or [`NO_CHANGED_INDEX`]. The
+    /// Returns the first index whose entry may not be in RocksDB yet, or [`NO_PINNED_INDEX`]. The
     /// cache must keep the entries from this index on.
     pub(super) fn pinned_from(&self) -> u64 {
         match self.log_changes.front() {
             Some(change) => change.first_index,
-            None => NO_CHANGED_INDEX,
+            None => NO_PINNED_INDEX,
         }
     }
 
