@@ -511,14 +511,7 @@ impl ScrubWorker {
     /// Returns `next` if it lies within the horizon, and otherwise the position after that log or
     /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
-        // If the entries are in the raft column family, they are sorted by group. Each log then
-        // grows at the end of its own key range, and so needs its own horizon.
-        let group = match keys::parse(&next.key) {
-            Some(Key::Entry(group, _)) if next.family == self.db.families.raft_family() => {
-                Some(group)
-            }
-            _ => None,
-        };
+        let group = self.borrowed_log_at(&next);
 
         // Keep the horizon until the pass enters another log or family.
         let horizon = match self.horizon.take() {
@@ -537,6 +530,22 @@ impl ScrubWorker {
 
         self.horizon = Some(horizon);
         next
+    }
+
+    /// Returns the group whose entries lie at `position` in a borrowed database.
+    ///
+    /// Such a database sorts the entries by group. Each log grows at the end of its own key range,
+    /// and so needs its own horizon. In the store's own database, one per family is enough.
+    fn borrowed_log_at(&self, position: &ScrubPosition) -> Option<u64> {
+        let families = &self.db.families;
+        if !families.is_borrowed() || position.family != families.raft_family() {
+            return None;
+        }
+
+        match keys::parse(&position.key) {
+            Some(Key::Entry(group, _)) => Some(group),
+            _ => None,
+        }
     }
 
     /// Returns the current end of the log of `group`. Without a group, returns the end of the SST

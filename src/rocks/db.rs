@@ -25,6 +25,7 @@ use crate::rocks::fifo::ReplacedSsts;
 use crate::rocks::health::SstHealth;
 use crate::rocks::owners::FamilyOwners;
 use crate::rocks::records::Records;
+use crate::rocks::segments::Layout;
 use crate::rocks::space::Space;
 use crate::rocks::space::deleter::Deletion;
 use crate::rocks::space::reserve::ReserveFile;
@@ -153,7 +154,7 @@ impl Db {
     /// Returns the size that these entries have in SST files, or will have after a flush. The
     /// segment map knows that size; in a borrowed database, the entries have to be read.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             let low = keys::entry(group, indexes.start);
             let high = keys::entry(group, indexes.end);
             return self.scan_live_bytes(&low, Some(&high));

@@ -28,7 +28,7 @@ use crate::format::{compression, keys};
 use crate::rocks::families::Families;
 use crate::rocks::format_record;
 use crate::rocks::health::SstHealth;
-use crate::rocks::segments::Segments;
+use crate::rocks::segments::Layout;
 
 /// The records of a database. This type routes each record to its column family, and reports each
 /// failed read to the [`SstHealth`].
@@ -37,8 +37,7 @@ pub(crate) struct Records {
     pub(super) health: Arc<SstHealth>,
     /// The bytes that begin a put into the raft family.
     put_tag: PutTag,
-    /// `None` exactly in a borrowed database.
-    pub(super) segments: Option<Segments>,
+    pub(super) layout: Layout,
     /// The size from which the data of an entry is compressed, or `None` for no compression.
     compress_bytes_min: Option<usize>,
     /// The number of 0xFF bytes in a key that is higher than all known keys of the application.
@@ -63,13 +62,14 @@ impl Records {
             // load, or is found again and reported when its group is opened.
             health: SstHealth::without_reports(families),
             put_tag: learn_put_tag(&families.rocks, &families.raft_family)?,
-            segments: None,
+            // The load reads the column families directly, and needs no layout yet.
+            layout: Layout::Borrowed,
             compress_bytes_min,
             open_end_len: AtomicUsize::new(0),
             searched_families: Mutex::default(),
         };
         if !families.is_borrowed() {
-            records.segments = Some(records.load_segments()?);
+            records.layout = Layout::Own(records.load_segments()?);
         }
 
         records.health = Arc::clone(health);
@@ -99,22 +99,25 @@ impl Records {
     /// Returns the encoded key for puts of a group's entries. The caller sets the index for each
     /// put, and calls [`BatchEncoder::list_entries`] after the last.
     pub(crate) fn entry_key(&self, group: u64) -> PutKey {
-        match &self.segments {
-            Some(segments) => segments.entry_key(group),
-            None => self.put_tag.with_key(&keys::entry_buf(group, 0)),
+        match &self.layout {
+            Layout::Own(segments) => segments.entry_key(group),
+            Layout::Borrowed => self.put_tag.with_key(&keys::entry_buf(group, 0)),
         }
     }
 
     /// Returns the number of the newest segment, if the store has segments.
     pub(crate) fn latest_segment(&self) -> Option<u64> {
-        self.segments.as_ref().map(Segments::latest)
+        match &self.layout {
+            Layout::Own(segments) => Some(segments.latest()),
+            Layout::Borrowed => None,
+        }
     }
 
     /// Sets the newest segment in an earlier result of [`entry_key`](Self::entry_key). With an
     /// outdated segment, the writer would have to copy the batch to correct its keys.
     #[inline]
     pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
-        if let Some(segments) = &self.segments {
+        if let Layout::Own(segments) = &self.layout {
             key.set_segment(group, segments.latest());
         }
     }
@@ -162,14 +165,18 @@ impl Records {
         one_by_one_max: u64,
     ) -> Result<()> {
         let key = |index| keys::entry_buf(group, index);
-        if self.segments.is_some() {
-            // This adds no record to the batch, only a note for the writer.
-            changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
-        } else if indexes.end - indexes.start > one_by_one_max {
-            self.delete_records(changes, &key(indexes.start), &key(indexes.end))?;
-        } else {
-            for index in indexes {
-                self.delete_record(changes, &key(index))?;
+        match self.layout {
+            Layout::Own(_) => {
+                // This adds no record to the batch, only a note for the writer.
+                changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
+            }
+            Layout::Borrowed if indexes.end - indexes.start > one_by_one_max => {
+                self.delete_records(changes, &key(indexes.start), &key(indexes.end))?;
+            }
+            Layout::Borrowed => {
+                for index in indexes {
+                    self.delete_record(changes, &key(index))?;
+                }
             }
         }
         Ok(())
@@ -217,7 +224,7 @@ impl Records {
         self.delete_records(changes, &group_keys.start, &group_keys.end)?;
 
         // The store's own database keeps the entries and states outside the raft family.
-        if self.segments.is_some() {
+        if let Layout::Own(_) = self.layout {
             let one_by_one_max = 0;
             self.delete_entries(changes, group, 0..u64::MAX, one_by_one_max)?;
             for meta in keys::Meta::STATES {

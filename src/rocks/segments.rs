@@ -30,6 +30,17 @@ use crate::rocks::states::States;
 /// slow down reads, because RocksDB sorts all those of a memtable again after each new one.
 pub(crate) const POINT_DELETES_MAX: u64 = 8;
 
+/// The arrangement of the raft records, which follows from the database's
+/// [`Ownership`](super::families::Ownership).
+#[expect(clippy::large_enum_variant, reason = "a store has only one layout")]
+pub(super) enum Layout {
+    /// The store's own database, even if it is read-only. The states and the entries have separate
+    /// column families.
+    Own(Segments),
+    /// A borrowed database. All records are in the raft family, sorted by group.
+    Borrowed,
+}
+
 /// The layout of a store's own database: entries in segments, and the states in their own family.
 ///
 /// Callers encode the keys of entries with the segment of the latest write. If that segment is

@@ -56,7 +56,7 @@ use crate::rocks::families::Families;
 use crate::rocks::families::claim;
 use crate::rocks::health::SstHealth;
 use crate::rocks::options::{LEVEL_ZERO_RAFT_SSTS_MAX, LEVEL_ZERO_SSTS_MAX};
-use crate::rocks::segments::Segments;
+use crate::rocks::segments::Layout;
 use crate::rocks::space::compactions::{AwaitedFlush, Compactions};
 use crate::rocks::space::disk::probe;
 use crate::rocks::wal::files as wal_files;
@@ -125,7 +125,7 @@ pub(crate) struct Wal {
     first_segment: OnceLock<u64>,
     poison: Poison,
     pub(crate) presence: Presence,
-    /// `None` if the database is borrowed or read-only.
+    /// Only an [owned](Families::is_owned) database has this state.
     pub(super) owned: Option<OwnedWal>,
 }
 
@@ -181,8 +181,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes all `batches` in order and atomically, but does not sync them. Applies them to the
-    /// copy of the states and to the map of the `segments`, which a borrowed database lacks. May
+    /// Writes all `batches` in order and atomically, but does not sync them. In the store's own
+    /// database, also applies them to the copy of the states and to the map of the segments. May
     /// first sync the earlier writes and switch the WAL.
     ///
     /// # Errors
@@ -191,13 +191,13 @@ impl Writer<'_> {
     pub(super) fn write(
         &mut self,
         batches: &[impl Borrow<EncodedBatch>],
-        segments: Option<&Segments>,
+        layout: &Layout,
     ) -> Result<()> {
         let wal = self.wal;
         let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         wal.check_poison()?;
         let _timed = wal.write_timer.start();
-        if let Some(segments) = segments {
+        if let Layout::Own(segments) = layout {
             // `switch_wal` needs this number for its log message.
             wal.first_segment.get_or_init(|| segments.first);
         }
@@ -206,11 +206,11 @@ impl Writer<'_> {
 
         // Join the batches into one, with their entries in the segment that is now the newest.
         let mut joined = BatchJoiner::new(&mut self.buffer);
-        match segments {
-            Some(segments) => segments
+        match layout {
+            Layout::Own(segments) => segments
                 .join_and_update_map(batches.clone(), wal.switches(), &mut joined)
                 .map_err(|e| wal.fail(e))?,
-            None => {
+            Layout::Borrowed => {
                 for batch in batches.clone() {
                     // Without segments no key changes, so add the whole batch as it is.
                     let all_records = joined.begin(batch);
@@ -240,7 +240,7 @@ impl Writer<'_> {
 
         wal.count_write(&batch, len, range_deletions);
         let result = wal.pass_to_kernel(batch, len, || {
-            if let Some(segments) = segments {
+            if let Layout::Own(segments) = layout {
                 segments.states.update(batches);
             }
         });
@@ -267,6 +267,8 @@ impl Wal {
         presence: Presence,
         owned: Option<OwnedWal>,
     ) -> Self {
+        debug_assert_eq!(owned.is_some(), families.is_owned());
+
         let wal = Wal {
             compactions: Arc::default(),
             families,
@@ -638,7 +640,7 @@ impl Wal {
         let level_zero_ssts = count(&properties::num_files_at_level(0));
         let ssts_after_flush = memtables + level_zero_ssts + 1;
 
-        let has_raft_limit = self.owned.is_some() && self.families.is_store_family(family);
+        let has_raft_limit = self.families.is_owned() && self.families.is_store_family(family);
         let ssts_max = if has_raft_limit {
             LEVEL_ZERO_RAFT_SSTS_MAX
         } else {

@@ -9,6 +9,7 @@ use super::Db;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
 use crate::rocks::fifo;
+use crate::rocks::segments::Layout;
 use crate::rocks::wal::files as wal_files;
 use crate::rocks::wal::files::min_wal_number;
 
@@ -19,8 +20,8 @@ impl Db {
     /// # Errors
     /// As [`Db::write`].
     pub(crate) fn replace_corrupt_states(&self) -> Result<()> {
-        let owns_database = self.wal.owned.is_some();
-        let is_corrupt = owns_database && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        let is_corrupt =
+            self.families.is_owned() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
         if is_corrupt && self.replaced_states.old_ssts.get().is_none() {
             let old = fifo::OldSsts::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;
@@ -32,7 +33,7 @@ impl Db {
     /// Durably replaces the contents of the family of the states with the copy in memory. Does
     /// nothing in a borrowed database, which has no such family.
     pub(crate) fn write_states_again(&self) -> Result<()> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(());
         };
 

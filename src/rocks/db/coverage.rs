@@ -10,7 +10,7 @@ use std::ops::Range;
 use super::Db;
 use crate::error::Result;
 use crate::format::keys;
-use crate::rocks::segments::family_of;
+use crate::rocks::segments::{Layout, family_of};
 
 impl Db {
     /// Returns whether the first and the last entry of each extent lie within the key range of an
@@ -19,7 +19,7 @@ impl Db {
     /// The result is valid only before the first write, while the memtables are empty. It is false
     /// for a borrowed database, which has no segment map.
     pub(in crate::rocks) fn do_files_cover_entries(&self) -> Result<bool> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(false);
         };
 
@@ -49,7 +49,7 @@ impl Db {
     /// Returns whether the segment map has all these entries. Returns false for a borrowed
     /// database, which has no segment map.
     pub(crate) fn has_extents(&self, group: u64, indexes: Range<u64>) -> bool {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return false;
         };
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::Db;
 use crate::error::Result;
-use crate::rocks::segments::span_of;
+use crate::rocks::segments::{Layout, span_of};
 
 /// The most groups that are named for one SST file.
 const GROUPS_MAX: usize = 8;
@@ -17,7 +17,7 @@ impl Db {
     pub(in crate::rocks) fn describe_lost_ssts(&self) -> Result<String> {
         let mut text = String::new();
         for sst in self.families.live_ssts()? {
-            let Some(segments) = &self.records.segments else {
+            let Layout::Own(segments) = &self.records.layout else {
                 continue;
             };
             // Skip the files that contain no entries.

@@ -14,6 +14,7 @@ use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::options::LEVEL_ZERO_SSTS_MAX;
 use crate::rocks::records::{check_len, learn_put_tag};
+use crate::rocks::segments::Layout;
 use crate::rocks::segments::map::Span;
 use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_ssts};
 use crate::rocks::space::rule::Purpose;
@@ -529,7 +530,9 @@ fn move_leaves_out_entries_that_have_changed_since_their_read() {
     let group = 1;
     let dir = tempfile::tempdir().unwrap();
     let db = with_sealed_entries(dir.path(), group);
-    let segments = db.records.segments.as_ref().unwrap();
+    let Layout::Own(segments) = &db.records.layout else {
+        panic!("the database is borrowed");
+    };
     let extents = segments.map.lock().live_in(&Span::Segments(1..=1));
 
     // Between the read and the write of the move, all entries but 3 and 4 are deleted or replaced.

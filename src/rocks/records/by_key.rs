@@ -12,6 +12,7 @@ use super::Records;
 use crate::error::Result;
 use crate::format::keys::{self, Key, Meta};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
+use crate::rocks::segments::Layout;
 
 /// Records of a group that are stored outside the raft family. The first field is the group.
 enum RoutedRecords {
@@ -147,7 +148,7 @@ impl Records {
     ) -> BTreeMap<Vec<u8>, RoutedRecords> {
         if let Some(group) = keys::only_group_in(low, high) {
             groups = [group].into();
-        } else if let Some(segments) = &self.segments {
+        } else if let Layout::Own(segments) = &self.layout {
             groups.extend(segments.states.loaded.lock().groups());
             groups.extend(segments.map.lock().groups());
         }

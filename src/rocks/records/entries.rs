@@ -25,7 +25,7 @@ use crate::format::record::{self, LastIndex};
 use crate::rocks::families::{ScanLength, scan_options};
 use crate::rocks::options::BLOCK_LEN;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, SegmentMap, Span};
-use crate::rocks::segments::{Segments, family_of, span_of};
+use crate::rocks::segments::{Layout, Segments, family_of, span_of};
 use crate::rocks::states::{StateRecords, States};
 
 /// The size from which a read bypasses the block cache. Such a read shares its first and last block
@@ -107,8 +107,9 @@ impl Records {
 
     /// Returns the record of an entry, or `None` if the group has no live entry at `index`.
     pub(crate) fn entry(&self, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-        let Some(segments) = &self.segments else {
-            return self.record(&keys::entry_buf(group, index));
+        let segments = match &self.layout {
+            Layout::Own(segments) => segments,
+            Layout::Borrowed => return self.record(&keys::entry_buf(group, index)),
         };
 
         // Keep a move from taking the entry to another segment between the lookup and the read.
@@ -146,11 +147,11 @@ impl Records {
             Caching::ShortReads | Caching::Never => CacheUse::Bypass,
         };
 
-        let scanned = match &self.segments {
-            Some(segments) => {
+        let scanned = match &self.layout {
+            Layout::Own(segments) => {
                 self.scan_extents(segments, group, indexes, cache_use_for, visit_next)
             }
-            None => {
+            Layout::Borrowed => {
                 let count = indexes.end.saturating_sub(indexes.start);
                 let cache_use = cache_use_for(count.saturating_mul(GUESSED_ENTRY_BYTES));
                 EntryIterator::new(self, group, NO_SEGMENT, indexes, cache_use)?.visit(visit_next)
@@ -168,7 +169,7 @@ impl Records {
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
-        let Some(segments) = &self.segments else {
+        let Layout::Own(segments) = &self.layout else {
             let entries = EntryIterator::new(self, group, NO_SEGMENT, indexes, CacheUse::Bypass)?;
             return entries.visit(visit);
         };

@@ -18,6 +18,7 @@ use super::Records;
 use crate::error::Result;
 use crate::format::keys;
 use crate::rocks::families::{ScanLength, scan_options};
+use crate::rocks::segments::Layout;
 
 impl Records {
     /// Returns the value of a key in the raft family.
@@ -102,7 +103,7 @@ impl Records {
     /// the set keeps the groups found so far. Each group costs a seek, which reads a block of most
     /// SST files.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
-        if let Some(segments) = &self.segments {
+        if let Layout::Own(segments) = &self.layout {
             groups.extend(segments.map.lock().groups());
         }
 

@@ -16,16 +16,16 @@ use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 use crate::rocks::families::{ScanLength, scan_options};
-use crate::rocks::segments::{Segments, put_extent};
+use crate::rocks::segments::{Layout, Segments, put_extent};
 use crate::rocks::states::{StateRecords, States};
 
 impl Records {
     /// Returns the [`States`] if they hold records of this kind, or `None` if the raft family does.
     #[inline]
     fn states_with(&self, meta: Meta) -> Option<&States> {
-        match &self.segments {
-            Some(segments) if meta != Meta::Snapshot => Some(&segments.states),
-            _ => None,
+        match &self.layout {
+            Layout::Own(segments) if meta != Meta::Snapshot => Some(&segments.states),
+            Layout::Own(_) | Layout::Borrowed => None,
         }
     }
 
@@ -84,7 +84,7 @@ impl Records {
     /// Returns the stored groups in ascending order, including corrupt ones. In the store's own
     /// database, a group is listed only if it has at least one state record.
     pub(crate) fn groups(&self) -> Result<Vec<u64>> {
-        if let Some(segments) = &self.segments {
+        if let Layout::Own(segments) = &self.layout {
             return Ok(segments.states.loaded.lock().groups());
         }
 

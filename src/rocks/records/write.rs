@@ -6,6 +6,7 @@ use super::Records;
 use super::entries::load_map;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
+use crate::rocks::segments::Layout;
 use crate::rocks::wal::Writer;
 
 impl Records {
@@ -16,13 +17,13 @@ impl Records {
         writer: &mut Writer<'_>,
         batches: &[impl Borrow<EncodedBatch>],
     ) -> Result<()> {
-        let result = writer.write(batches, self.segments.as_ref());
+        let result = writer.write(batches, &self.layout);
 
         // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
         // it again, because a poisoned store still serves reads. A write that was refused as
         // poisoned has not changed the map.
         if let Err(e) = &result
-            && let Some(segments) = &self.segments
+            && let Layout::Own(segments) = &self.layout
             && !matches!(e, Error(Reason::Poisoned { .. }))
             && let Ok(states) = self.read_states()
             && let Ok(map) = load_map(self, &states)

@@ -23,6 +23,7 @@ use crate::config::{GROUP_ZERO_COLUMN_FAMILY, has_segments};
 use crate::error::Result;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
+use crate::rocks::segments::Layout;
 
 /// An SST file below this size is small: a sixteenth of RocksDB's target size.
 const SMALL_SST_BYTES: usize = 4 << 20;
@@ -360,7 +361,7 @@ impl Db {
     /// RocksDB still takes its key for live, and would copy it. Such keys lie before the first
     /// index after a compaction of the log, and beyond the last index after a truncation.
     fn delete_dead_of_group_zero(&self) -> Result<()> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(());
         };
 

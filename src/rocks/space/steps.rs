@@ -28,7 +28,7 @@ use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
 use crate::rocks::records::entries::read_extent;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
-use crate::rocks::segments::span_of;
+use crate::rocks::segments::{Layout, span_of};
 
 /// Moved entries get a segment of their own if they have at least a memtable's size divided by this
 /// number. They are likely to outlive new entries, so in a shared segment they would have to move
@@ -76,7 +76,7 @@ pub(crate) struct ExtentCopy {
 impl Db {
     /// Returns the SST files of the segments with their live bytes.
     pub(crate) fn entry_ssts(&self) -> Result<Vec<EntrySst>> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(Vec::new());
         };
 
@@ -109,7 +109,7 @@ impl Db {
     /// have happened.
     pub(crate) fn drop_sst(&self, sst: &EntrySst) -> Result<bool> {
         let file = &sst.file;
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(false);
         };
         let Some(low) = &file.start_key else {
@@ -166,7 +166,7 @@ impl Db {
     /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
     /// [`Db::write`].
     pub(super) fn move_entries(&self, sst: &EntrySst) -> Result<bool> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(false);
         };
         let Span::Segments(span) = &sst.span else {
@@ -266,7 +266,7 @@ impl Db {
     /// Writes the entries that [`read_moved`](Self::read_moved) has read to the newest segment.
     /// Leaves out those that another write has replaced or deleted in the meantime.
     pub(crate) fn write_moved(&self, step: &[ExtentCopy]) -> Result<()> {
-        let Some(segments) = &self.records.segments else {
+        let Layout::Own(segments) = &self.records.layout else {
             return Ok(());
         };
 
