@@ -88,35 +88,41 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
     }
 }
 
-/// Does one round of a member's work: publishes its address and metadata through the leader. Probes
-/// the other nodes if it has no leader or no replica in the table, or if it is the only member.
+/// Does one round of a member's work: looks for a rival cluster, publishes the node's address and
+/// metadata, and probes the other nodes unless it is in touch with them.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
-    if call.shared.options.survivor()?.is_some() {
-        let rival = find_rival(&call.shared).await;
-        *call.shared.intake.rival.lock() = rival;
-    }
+    let shared = &call.shared;
+    update_rival(shared).await?;
 
-    let table = call.shared.table();
-    let has_leader = call.shared.published.leader().is_some();
-
+    let table = shared.table();
+    let has_leader = shared.published.leader().is_some();
     let own_replica = table
         .members()
         .find(|replica| replica.id == identity.contact.id);
+
     if has_leader && let Some(replica) = own_replica {
         // The next round retries a failed attempt.
         if let Err(error) = publish(call, identity, replica).await {
             log::info!("cannot publish the node's address and metadata: {error}");
         }
-
-        let is_sole_member = table.replicas.len() == 1;
-        if !is_sole_member {
-            *backoff = Backoff::default();
-            return Ok(());
-        }
     }
 
-    if backoff.take_turn() {
-        ask_others(&call.shared, identity).await?;
+    let is_sole_member = table.replicas.len() == 1;
+    let is_in_touch = has_leader && own_replica.is_some() && !is_sole_member;
+    if is_in_touch {
+        *backoff = Backoff::default();
+    } else if backoff.take_turn() {
+        ask_others(shared, identity).await?;
+    }
+    Ok(())
+}
+
+/// Makes the survivor of a forced cluster refuse commands while it is alone and a seed works in
+/// another cluster, and accept them again afterwards. Does nothing without `force_new_cluster`.
+async fn update_rival(shared: &Arc<Shared>) -> Result<()> {
+    if shared.options.survivor()?.is_some() {
+        let rival = find_rival(shared).await;
+        *shared.intake.rival.lock() = rival;
     }
     Ok(())
 }
