@@ -156,20 +156,27 @@ impl StoreBatch {
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is
     /// not called. If this write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        // Keep a second reference to the callback. If the write is refused, the callback is then
-        // dropped here, after the locks and the claim are released; its destructor may need them.
-        let slot = Arc::new(Mutex::new(Some(on_durable)));
-        let on_durable = Arc::clone(&slot);
+        // The completion of a refused write is dropped while the groups are locked and claimed. It
+        // must not own `on_durable`, whose destructor may call the store.
+        let callback = Arc::new(Mutex::new(Some(on_durable)));
+        let shared_callback = Arc::clone(&callback);
 
-        self.commit(|write, claim| {
+        let submitted = self.commit(|write, claim| {
             write.submit(move |result| {
                 // The write has ended, so the destroyed groups may be opened again.
                 drop(claim);
-                if let Some(on_durable) = on_durable.lock().take() {
+                if let Some(on_durable) = shared_callback.lock().take() {
                     on_durable(result);
                 }
             })
-        })
+        });
+
+        if submitted.is_err() {
+            // `commit` has released the locks and the claim.
+            let uncalled = callback.lock().take();
+            drop(uncalled);
+        }
+        submitted
     }
 
     /// Makes the write fail with `error`, unless an earlier error is recorded.
