@@ -56,7 +56,7 @@ use super::completion::Completion;
 use super::gathering::WRITES_AT_ONCE_MIN;
 use super::journal::{Backlog, Journal, Wait};
 use super::request::{Accepted, Caller, OnDone, Request};
-use super::state::{CommitStats, Completing, Phase, QueueState, Writing};
+use super::state::{CommitStats, Completing, NO_SYNC_HELD, Phase, QueueState, Writing};
 use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
 use super::waiters::{Place, Size};
 
@@ -648,7 +648,7 @@ impl<J: Journal> CommitQueue<J> {
         }
 
         // The remaining requests need their syncs, even if a test holds them.
-        state.sync_ticket_max = u64::MAX;
+        state.sync_ticket_max = NO_SYNC_HELD;
         self.committer_wakeup.notify_all();
     }
 }

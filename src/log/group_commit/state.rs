@@ -7,6 +7,9 @@ use super::journal::{Backlog, Journal};
 use super::request::{Accepted, Caller};
 use super::waiters::{Size, Waiters};
 
+/// A ticket beyond all requests. As the last ticket whose sync may take place, it allows all syncs.
+pub(super) const NO_SYNC_HELD: u64 = u64::MAX;
+
 /// The life of the queue. It only moves down this list.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -74,7 +77,7 @@ pub(super) struct QueueState<J: Journal> {
     /// The bytes of the queued requests that were written since the committer's last sync began.
     pub unsynced_bytes: usize,
     pub last_ticket: u64,
-    /// The last ticket whose sync may take place. Only tests set a limit.
+    /// The last ticket whose sync may take place: [`NO_SYNC_HELD`], unless a test holds the syncs.
     pub sync_ticket_max: u64,
 
     /// All accepted requests, plus the capacity reserved for submitters that are about to enqueue.
@@ -94,7 +97,7 @@ impl<J: Journal> QueueState<J> {
             unacknowledged: VecDeque::new(),
             unsynced_bytes: 0,
             last_ticket: 0,
-            sync_ticket_max: u64::MAX,
+            sync_ticket_max: NO_SYNC_HELD,
             backlog: Backlog::default(),
             waiters: Waiters::default(),
             gathering: Gathering::default(),
