@@ -51,7 +51,8 @@ pub(crate) struct SharedStore {
 pub(crate) struct Tasks {
     /// The runtime that has started the node. A caller's runtime may pause or end before the node.
     pub runtime: Handle,
-    /// Whether calls can also arrive through a server of the application.
+    /// Whether calls can also arrive through a server of the application. That server may trust
+    /// further authorities, so the services then verify each caller's certificate themselves.
     pub has_shared_routes: AtomicBool,
     pub stopping: CancellationToken,
 }
