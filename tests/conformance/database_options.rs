@@ -174,7 +174,7 @@ fn run_model(options: &str, random: &mut fastrand::Rng) -> BTreeMap<String, Stri
     // Switch the entry cache off, so that RocksDB serves every read.
     bytes[0] = 1;
     // `FsyncPolicy::Always`, because options change how RocksDB syncs.
-    bytes[4] = 1;
+    bytes[3] = 1;
     bytes.extend(LIFE_CYCLE.as_flattened());
     bytes.extend((0..20 * STEP_BYTES).map(|_| random.u8(..)));
 
