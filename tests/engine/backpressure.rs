@@ -428,3 +428,35 @@ fn queued(store: &RaftStore) -> (usize, usize) {
     let stats = store.stats();
     (stats.queued_writes, stats.queued_bytes)
 }
+
+/// The queue is full. A batch of several groups enters it at once only if all its writes are
+/// unchecked, and an unchecked write is validated like any other.
+#[test]
+fn store_batch_skips_the_queue_only_if_each_part_is_unchecked() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_queue()).unwrap();
+    let [one, two] = [1, 2].map(|id| store.group(id).unwrap());
+    let large = || one.batch().put("data", "key", vec![7; 100 << 10]);
+    let unchecked = || store.batch().push(large().unchecked());
+
+    thread::scope(|scope| {
+        let _release = hold_up(&one);
+        large().unchecked().submit(drop).unwrap();
+
+        let first = entries(1..2, 1);
+        let append = two.batch().append(&first).unchecked();
+        let batch = unchecked().push(append).destroy_group(3);
+        let submitter = scope.spawn(|| batch.submit(drop).unwrap());
+        until_blocking("the batch", || submitter.is_finished().then_some(()));
+
+        let after_gap = entries(5..6, 1);
+        let refused = two.batch().append(&after_gap).unchecked().submit(drop);
+        assert!(matches!(refused, Err(Error(Reason::Gap { .. }))));
+        assert_eq!(store.stats().stalls, 0);
+
+        scope.spawn(|| unchecked().push(two.batch()).submit(drop).unwrap());
+        until_stalls(&store, 1);
+        scope.spawn(|| store.batch().destroy_group(4).submit(drop).unwrap());
+        until_stalls(&store, 2);
+    });
+}

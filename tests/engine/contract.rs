@@ -308,3 +308,33 @@ fn ready_with_a_configuration_change_commits_the_previous_one() {
     assert_eq!(storage.hard_state().commit, 3);
     assert_eq!(storage.last_index(), Ok(4));
 }
+
+#[test]
+fn next_conf_change_follows_appends_truncations_and_the_applied_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+    let storage = open();
+    storage.bootstrap(([1], []), b"").unwrap();
+    let mut log = entries(2..9, 1);
+    for index in [3, 5, 8] {
+        log[index - 2].set_entry_type(EntryType::EntryConfChangeV2);
+    }
+    storage.append(&log).unwrap();
+
+    let changes_after =
+        |storage: &RaftMachineStorage| [0, 3, 4, 5, 8].map(|index| storage.next_conf_change(index));
+    assert_eq!(
+        changes_after(&storage),
+        [Some(3), Some(5), Some(5), Some(8), None]
+    );
+
+    storage.append(&entries(7..9, 2)).unwrap();
+    storage
+        .set_applied_and_conf_state(3, &conf_state(&[1, 2]))
+        .unwrap();
+    let expected = [Some(5), Some(5), Some(5), None, None];
+    assert_eq!(changes_after(&storage), expected);
+
+    drop(storage);
+    assert_eq!(changes_after(&open()), expected);
+}

@@ -3,7 +3,7 @@
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
 
-use crate::common::{entries, snapshot, unsynced};
+use crate::common::{entries, snapshot, tamper, unsynced};
 
 fn put(group: &RaftMachineStorage, name: &[u8]) {
     group.batch().put_metadata(name, "value").write().unwrap();
@@ -95,4 +95,25 @@ fn read_and_open_refuse_metadata_under_another_name() {
         };
         assert_eq!(kind, CorruptionKind::Metadata);
     }
+}
+
+/// Group 1 has lost an entry, so it does not open.
+#[test]
+fn metadata_is_readable_without_opening_its_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::create(dir.path(), unsynced()).unwrap();
+    let group = store.group(1).unwrap();
+    group.append(&entries(1..4, 1)).unwrap();
+    put(&group, b"name");
+    drop((group, store));
+    tamper(dir.path(), |records| records.delete(keys::entry(1, 2))).unwrap();
+
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    assert!(store.group(1).unwrap_err().is_corruption());
+
+    let value = store.group_metadata(1, "name").unwrap();
+    assert_eq!(value, Some(b"value".to_vec()));
+    assert_eq!(store.group_metadata(1, "other").unwrap(), None);
+    assert_eq!(store.group_metadata(2, "name").unwrap(), None);
+    assert_eq!(store.groups().unwrap(), [1]);
 }

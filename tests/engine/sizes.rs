@@ -1,8 +1,14 @@
 //! The space of a store and of its groups.
 
-use raft_rocks::RaftStore;
+use std::ops::Range;
 
-use crate::common::{self, append_mib, compact_keeping, conf_state, entries, noise, unsynced};
+use raft_rocks::ErrorKind::{Compacted, InvalidInput};
+use raft_rocks::{BulkWrite, RaftStore, StoreOptions};
+use raft_rocks_testkit::small_files;
+
+use crate::common::{
+    self, append_mib, assert_refused, compact_keeping, conf_state, entries, entry, noise, unsynced,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -78,4 +84,61 @@ fn usage_of_the_reserve_excludes_the_overhead_of_the_file_system() {
     let store = RaftStore::create(&dir, options).unwrap();
 
     assert_eq!(store.disk_usage().unwrap().reserve_bytes, MIB + 1);
+}
+
+#[test]
+fn entry_bytes_measures_ranges_within_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::create(dir.path().join("own"), unsynced()).unwrap();
+    let db = common::application_database(&dir.path().join("db"), &["raft"]);
+    let options = unsynced().with_snapshot_dir(dir.path().join("snapshots"));
+    let borrowing_store = RaftStore::create_with_db(db, "raft", options).unwrap();
+
+    for store in [store, borrowing_store] {
+        // Each MiB has 64 entries. The compaction leaves the last 3 MiB.
+        let group = store.group(1).unwrap();
+        for index in 1..=256 {
+            group.append(&[entry(index, 1, noise(16 << 10))]).unwrap();
+        }
+        compact_keeping(&group, 192);
+
+        assert_eq!(group.entry_bytes(65..257).unwrap() / MIB, 3);
+        assert_eq!(group.entry_bytes(129..193).unwrap() / MIB, 1);
+        assert_eq!(group.entry_bytes(257..257).unwrap(), 0);
+
+        let reversed = Range { start: 99, end: 98 };
+        assert_refused(
+            group.entry_bytes(reversed),
+            InvalidInput,
+            "before its start",
+        );
+        assert_refused(group.entry_bytes(64..99), Compacted, "64");
+        assert_refused(group.entry_bytes(99..258), InvalidInput, "257");
+    }
+}
+
+#[test]
+fn options_are_those_of_the_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = StoreOptions::default().with_reserve_bytes(0);
+    let store = RaftStore::create(dir.path(), options.with_column_families(["rows"])).unwrap();
+
+    assert_eq!(store.options().column_families, ["rows"]);
+    assert_eq!(store.options().memtable_bytes, None);
+    assert_eq!(store.options().memtable_capacity(), 64 << 20);
+}
+
+/// A loop that waits for the end of the work must not wait forever on a store that has failed.
+#[test]
+fn poisoned_store_accepts_nothing_and_has_finished_reclaiming() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = common::with_failing_wal(dir.path(), small_files());
+    assert!(store.would_accept(BulkWrite::Entries, 1));
+
+    let _paused = store.pause_reclaiming();
+    let group = store.group(1).unwrap();
+    assert!(group.append(&entries(1..2, 1)).unwrap_err().is_fatal());
+
+    assert!(!store.would_accept(BulkWrite::Entries, 1));
+    assert!(store.reclaim().is_finished());
 }

@@ -1,21 +1,25 @@
 //! Snapshots: inline or in a file, created or received, whole or by reference.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::{Arc, mpsc};
 
 use raft::{Storage, StorageError};
 use raft_rocks::ErrorKind::InvalidInput;
 use raft_rocks::internal::Reason;
 use raft_rocks::{
-    Error, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotReference, SnapshotRequest,
+    Error, ErrorKind, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotReader,
+    SnapshotReference, SnapshotRequest,
 };
+use raft_rocks_testkit::environment::seed;
 
 use crate::common::{
-    assert_refused, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced,
+    assert_refused, conf_state, entries, flip_bit, hard_state, snapshot, snapshot_files, unsynced,
 };
 
 /// The length of a snapshot that gets a file. Snapshots of up to 64 KiB are stored in the database.
 const LARGE: usize = 700_000;
+/// The data in each checksummed part of a snapshot file.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns random bytes, which are the same in each call with the same length.
 fn data(len: usize) -> Vec<u8> {
@@ -585,4 +589,95 @@ fn snapshot_is_discarded_only_with_a_producer_and_durable_data() {
     let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
     assert!(storage.open_snapshot().unwrap().is_none());
     assert!(snapshot_files(dir.path()).is_empty());
+}
+
+/// Reads `len` bytes at `offset`, or fewer at the end.
+fn read_at(reader: &mut SnapshotReader, offset: usize, len: u64) -> io::Result<Vec<u8>> {
+    reader.seek(SeekFrom::Start(offset as u64))?;
+
+    let mut bytes = Vec::new();
+    reader.take(len).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// The first length needs no file, and the last one ends with a full chunk.
+#[test]
+fn seeks_in_a_snapshot_behave_as_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::create(dir.path(), unsynced()).unwrap();
+    storage.append(&entries(1..4, 1)).unwrap();
+    let mut rng = fastrand::Rng::with_seed(seed());
+
+    for (index, len) in [(1, 1000), (2, LARGE), (3, 2 * CHUNK_BYTES)] {
+        let data = data(len);
+        let members = conf_state(&[1]);
+        storage.create_snapshot(index, &members, &data).unwrap();
+        let mut reader = storage.open_snapshot().unwrap().unwrap();
+        let mut model = io::Cursor::new(data);
+
+        for _ in 0..60 {
+            let len = len as i64;
+            let target = match rng.u8(..4) {
+                0 => SeekFrom::Start(rng.u64(..4) * CHUNK_BYTES as u64),
+                1 => SeekFrom::End(rng.i64(-2..2)),
+                2 => SeekFrom::Current(rng.i64(-len..len)),
+                _ => SeekFrom::Current(0),
+            };
+            assert_eq!(reader.seek(target).ok(), model.seek(target).ok());
+
+            let read_len = rng.u64(..len as u64);
+            let read = |input: &mut dyn Read| {
+                let mut bytes = Vec::new();
+                input.take(read_len).read_to_end(&mut bytes).unwrap();
+                bytes
+            };
+            assert!(read(&mut reader) == read(&mut model), "{target:?}");
+        }
+    }
+}
+
+/// The second of three chunks is corrupt. The reader must refuse it each time, and return the
+/// right bytes of the others before and after each refusal.
+#[test]
+fn staged_snapshot_returns_only_verified_chunks_after_seeks() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::create(dir.path(), unsynced()).unwrap();
+    let data = data(LARGE);
+    let mut file = storage.stage_snapshot(7, 1, &conf_state(&[1])).unwrap();
+    file.write_all(&data).unwrap();
+    let staged = file.finish().unwrap();
+    flip_bit(&snapshot_files(dir.path())[0]);
+
+    let mut reader = staged.open().unwrap();
+    for offset in [0, 2 * CHUNK_BYTES, CHUNK_BYTES - 9, LARGE - 9] {
+        let bytes = read_at(&mut reader, offset, 9).unwrap();
+        assert_eq!(bytes, data[offset..][..9]);
+
+        let error = read_at(&mut reader, CHUNK_BYTES - 1, 2).unwrap_err();
+        assert!(error.downcast::<Error>().unwrap().is_corruption());
+        assert!(reader.read(&mut [0]).is_err());
+    }
+
+    storage.store().destroy_group(0).unwrap();
+    assert_eq!(staged.open().unwrap_err().kind(), ErrorKind::GroupDestroyed);
+}
+
+#[test]
+fn only_the_chosen_handle_and_its_clones_send_references() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::create(dir.path(), unsynced()).unwrap();
+    let plain = store.group(1).unwrap();
+    plain.bootstrap(([1, 2], []), b"state").unwrap();
+    let referring = plain.clone().with_snapshot_references();
+
+    let reference = referring.clone().snapshot(0, 2).unwrap();
+    let reference = SnapshotReference::from_bytes(&reference.data).unwrap();
+    assert_eq!(reference.data_bytes, 5);
+    let inline = plain.snapshot(0, 2).unwrap();
+    assert_eq!(&inline.data[..], b"state");
+
+    // The choice concerns only the snapshots that a handle sends.
+    let follower = store.group(2).unwrap().with_snapshot_references();
+    follower.apply_snapshot(&inline).unwrap();
+    assert_eq!(read_data(&follower), b"state");
 }

@@ -466,3 +466,36 @@ fn restarts_on_a_small_volume_leave_few_files() {
         },
     );
 }
+
+/// A loop that must not block frees space by `reclaim`, and plans with `would_accept`.
+#[test]
+fn space_has_returned_when_a_reclaim_is_finished() {
+    on_disks(64, |disk| {
+        let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        let store = log.store();
+
+        // A plan that does not fit is no refusal of a write.
+        for write in [BulkWrite::Snapshot, BulkWrite::Entries, BulkWrite::Proposal] {
+            assert!(store.would_accept(write, 4 * MIB));
+            assert!(!store.would_accept(write, 64 * MIB));
+            assert!(!store.would_accept(write, u64::MAX));
+        }
+        assert!(store.health().is_ok());
+
+        let empty_capacity = store.disk_usage().unwrap().capacity_bytes;
+        assert!((48..=64).contains(&(empty_capacity / MIB)));
+        fill(&log);
+        let full = keep_full(&log);
+        assert!(!store.would_accept(BulkWrite::Entries, 4 * MIB));
+        let full_capacity = store.disk_usage().unwrap().capacity_bytes;
+        assert!(full_capacity.abs_diff(empty_capacity) < 12 * MIB);
+
+        compact_keeping(&log, 0);
+        let reclaim = store.reclaim();
+        assert!(!reclaim.is_finished());
+
+        drop(full);
+        until_blocking("the reclaim", || reclaim.is_finished().then_some(()));
+        assert!(store.would_accept(BulkWrite::Entries, 4 * MIB));
+    });
+}
