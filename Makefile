@@ -124,7 +124,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
 	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test node_faults -- $(SKIP_BRIEF) \
-		flow:: loads:: transfers:: catch_ups:: handovers:: plain_member disk_space::nodes disk_space::rows
+		flow:: loads:: transfers:: catch_ups:: handovers:: disk_space::nodes disk_space::rows
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
 	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- $(SKIP_BRIEF) nodes_survive limits::

@@ -1,7 +1,8 @@
 //! Five [`DurableNode`]s on threads and channels, like `five_mem_node` of raft-rs but durable.
 //!
-//! `cargo run --example five_nodes` grows a cluster from one node to five, and proposes 100
-//! commands. It then closes and reopens all stores, and finds every command on every node.
+//! `cargo run -p raft-rocks-node --example five_nodes` grows a cluster from one node to five, and
+//! proposes 100 commands. It then closes and reopens all stores, and finds every command on every
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{Read, Write};

@@ -329,7 +329,7 @@ fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
     let mut stream = BufWriter::with_capacity(BUFFER_LEN, stream);
 
     // The peer may have missed this node's join, and needs its address to respond.
-    let own_id = first.message().from;
+    let own_id = first.sender();
     writeln!(stream, "{own_id} {}", address(own_id)?)?;
 
     let mut next = Some(first);

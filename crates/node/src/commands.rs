@@ -1,24 +1,23 @@
 //! The way of a command to the leader's log.
 //!
-//! A command comes from the leader's own caller, in a [forward](super::forwarding), or in the
-//! proposal of a plain `RawNode`. In each case the leader's machine checks it first.
-
-use raft::eraftpb::{Entry, Message};
+//! A command comes from the leader's own caller, or in a [forward](super::forwarding). In each case
+//! the leader's machine checks it first.
 
 use super::calls::requests::RequestId;
-use super::envelope::{Report, SpaceFor, check_entry_size};
+use super::envelope::content::{Forward, Report, SpaceFor};
 use super::forwarding::messages::Tag;
-use super::machine::applier::is_conf_change;
+use super::forwarding::proposer::can_forward;
 use super::machine::{self, StateMachine};
+use super::options::check_entry_size;
 use super::{DurableNode, guards};
 use crate::error::{Error, Reason, Result};
 
 impl<M: StateMachine> DurableNode<M> {
-    /// Forwards a command if the node has a leader that understands that. Otherwise appends it if
+    /// Forwards a command if the node follows a leader. Otherwise appends it if
     /// the node leads. The errors are those of `propose`.
     pub(super) fn propose_command(&mut self, command: Vec<u8>) -> Result<RequestId> {
         self.check_command_size(&command)?;
-        if self.proposer.can_forward(&self.raw.raft) {
+        if can_forward(&self.raw.raft) {
             return self.forward(command);
         }
 
@@ -46,8 +45,8 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Appends or refuses each command of a forward that needs a decision. Fails only if the store
     /// or the machine has failed.
-    pub(super) fn receive_forward(&mut self, forward: Message, report: Report) -> Result<()> {
-        let proposer = forward.from;
+    pub(super) fn receive_forward(&mut self, forward: Forward, report: Report) -> Result<()> {
+        let proposer = forward.route.from;
         let mut has_appended = false;
 
         for (tag, command) in self.decisions.take_undecided(&self.raw.raft, forward) {
@@ -97,22 +96,6 @@ impl<M: StateMachine> DurableNode<M> {
             command = self.checked_by_machine(command)?;
         }
         self.append(command, Some(tag))
-    }
-
-    /// Lets the machine check the commands that a plain `RawNode` proposes, and removes the refused
-    /// ones. raft-rs has no response for them.
-    pub(super) fn check_plain_proposal(&self, proposal: &mut Message) {
-        let entries: Vec<Entry> = std::mem::take(&mut proposal.entries).into();
-
-        for mut entry in entries {
-            if !is_conf_change(&entry) && !entry.data.is_empty() {
-                let Ok(command) = self.checked_by_machine(entry.data.into()) else {
-                    continue;
-                };
-                entry.data = command.into();
-            }
-            proposal.entries.push(entry);
-        }
     }
 
     /// Returns a command as the machine's check has left it, or the reason not to append it.

@@ -16,7 +16,7 @@
 //! The outcome is unknown only if a snapshot replaces the entries that could have the command, or
 //! if the proposer gets no entries until its timeout.
 //!
-//! - [`messages`] has the tags, the forwards and the refusals.
+//! - [`messages`] has the tags, and the reasons of refusals.
 //! - [`proposer`] keeps the commands of this node until they have an outcome.
 //! - [`decisions`] lets a leader decide on each number once.
 

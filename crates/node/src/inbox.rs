@@ -4,50 +4,32 @@
 //! the appends that arrive early, and collects the chunks of a snapshot. It stops if a message
 //! proves that its store does not have the history of its cluster.
 
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, StateRole};
+use raft_rocks::RaftMachineStorage;
 
-use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
-use super::forwarding::messages::{FORWARD_TYPE, REFUSAL_TYPE};
+use super::envelope::Envelope;
+use super::envelope::content::{Attachment, Content, LeaderFacts, MembershipValue, Report, Route};
 use super::machine::StateMachine;
 use super::membership::roll_call;
 use super::replication::disputes::Verdict;
 use super::replication::reorder::skip_committed;
-use super::space::restore_size;
+use super::snapshot::receiver::OfferedSnapshot;
 use super::{DurableNode, guards};
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 
 impl<M: StateMachine> DurableNode<M> {
     /// Handles an envelope. Then handles the appends that had arrived too early, as far as the log
     /// now has the entries before them.
     pub(super) fn receive(&mut self, envelope: Envelope) -> Result<()> {
-        // A heartbeat may ask for digests of the applied changes, and its response may bring them.
-        let digests = &self.state.applier.digests;
-        self.comparison.respond(&envelope.message, digests);
-        if !envelope.checkpoints.is_empty() {
-            self.comparison
-                .compare(&self.raw.raft, &envelope, digests, &mut self.state.metrics);
-        }
-
-        let sender_report = envelope.sender;
-        let sender = envelope.message.from;
-        match (envelope.transfer, envelope.message.get_msg_type()) {
-            (Some(header), _) => {
-                if let Some(snapshot) =
-                    self.receive_transfer(envelope.message, &header, sender_report)?
-                    && self.check_history(&snapshot)?
-                {
-                    self.step_raft(snapshot, sender_report);
-                }
+        let report = envelope.report;
+        match envelope.content {
+            Content::Raft(message, attachment) if attachment.offer.is_none() => {
+                self.receive_message(message, attachment, report)?;
             }
-            (None, FORWARD_TYPE) => self.receive_forward(envelope.message, sender_report)?,
-            (None, REFUSAL_TYPE) => self.proposer.receive_refusal(&envelope.message),
-            (None, _) => self.receive_message(envelope.message, sender_report)?,
-        }
-
-        let raft = &self.raw.raft;
-        if sender == raft.leader_id && !sender_report.is_plain_raw_node {
-            self.proposer.record_durable_leader(raft.term);
+            Content::Forward(forward) => self.receive_forward(forward, report)?,
+            Content::Refusal(refusal) => self.proposer.receive_refusal(&refusal),
+            step_of_transfer => self.receive_transfer(step_of_transfer, report)?,
         }
 
         while let Some(append) = self
@@ -55,66 +37,58 @@ impl<M: StateMachine> DurableNode<M> {
             .take_next(|| self.raw.raft.raft_log.last_index())
         {
             // The report may be from another sender, but it is not used for an append.
-            self.receive_message(append, sender_report)?;
+            self.receive_message(append, Attachment::default(), report)?;
         }
         Ok(())
     }
 
     /// Handles an offer, a request or a chunk in the [transfer](super::snapshot) of a snapshot.
-    /// Returns the `MsgSnapshot` for raft-rs once its data is complete, or if raft-rs needs no
-    /// data. Drops a message of another term, and a snapshot that does not fit on the disk.
-    fn receive_transfer(
-        &mut self,
-        message: Message,
-        header: &TransferHeader,
-        sender_report: Report,
-    ) -> Result<Option<Message>> {
+    /// Passes the `MsgSnapshot` to raft-rs once its data is complete, or if raft-rs needs no data.
+    /// Drops a message of another term, and a snapshot that does not fit on the disk.
+    fn receive_transfer(&mut self, content: Content, report: Report) -> Result<()> {
         let raft = &mut self.raw.raft;
-        if message.term != raft.term {
-            return Ok(None);
+        if !accept_transfer_step(raft, content.route()) {
+            return Ok(());
         }
 
-        // Heartbeats can wait behind a whole window of chunks, so each of the leader's messages
-        // resets the election timer, as a heartbeat does.
-        if message.from == raft.leader_id {
-            raft.election_elapsed = 0;
-        }
-
-        let result = match header.step {
-            TransferStep::Offer => {
+        let state = &mut self.state;
+        let space = &mut self.space;
+        let snapshot = match content {
+            Content::Raft(
+                message,
+                Attachment {
+                    offer: Some(offer),
+                    membership_data,
+                    ..
+                },
+            ) => {
+                let offered = OfferedSnapshot::new(message, offer, membership_data);
                 self.receiver
-                    .receive_offer(raft, &mut self.state, message, header)
+                    .receive_offer(raft, state, space, offered, offer)?
             }
-            TransferStep::Chunk => {
-                self.receiver
-                    .receive_chunk(raft, &self.state, &mut self.space, message, header)
+            Content::Chunk(chunk) => self.receiver.receive_chunk(raft, state, space, chunk)?,
+            Content::ChunkRequest(request) => {
+                self.followers.record_request(raft, &request, report);
+                None
             }
-            TransferStep::Request => {
-                self.followers
-                    .record_request(raft, message.from, header, sender_report);
-                Ok(None)
-            }
+            _ => None,
         };
 
-        match result {
-            Err(error) if error.kind() == ErrorKind::StorageFull => {
-                let bytes =
-                    restore_size::offered_bytes(&self.state.applier, header.snapshot.data_bytes)?;
-                self.space
-                    .record_dropped_snapshot(&self.raw.raft, bytes, &error);
-                Ok(None)
-            }
-            result => result,
+        if let Some(snapshot) = snapshot
+            && self.check_history(&snapshot.message, None)?
+        {
+            self.step_raft(snapshot.message, snapshot.membership_data, report);
         }
+        Ok(())
     }
 
     /// Returns whether a message agrees with this node's history, so that raft-rs may get it.
     ///
     /// Fails if the message proves that this node has lost acknowledged entries, or that a working
     /// majority has another history. The store records either, and refuses each restart.
-    fn check_history(&mut self, message: &Message) -> Result<bool> {
+    fn check_history(&mut self, message: &Message, facts: Option<LeaderFacts>) -> Result<bool> {
         let raft = &mut self.raw.raft;
-        match self.disputes.judge(raft, message) {
+        match self.disputes.judge(raft, message, facts) {
             Verdict::Accept if guards::proves_lost_entries(raft, message) => {
                 self.identity.lost_index = Some(message.commit);
             }
@@ -136,8 +110,19 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// Fails as `check_history`, or if the check of the disk space fails for another reason than a
     /// full disk.
-    fn receive_message(&mut self, mut message: Message, sender_report: Report) -> Result<()> {
-        if !self.check_history(&message)? {
+    fn receive_message(
+        &mut self,
+        mut message: Message,
+        attachment: Attachment,
+        sender_report: Report,
+    ) -> Result<()> {
+        // A heartbeat may ask for digests of the applied changes, and its response may bring them.
+        let digests = &self.state.applier.digests;
+        let metrics = &mut self.state.metrics;
+        self.comparison
+            .receive(&self.raw.raft, message.from, &attachment, digests, metrics);
+
+        if !self.check_history(&message, attachment.leader)? {
             return Ok(());
         }
 
@@ -154,25 +139,10 @@ impl<M: StateMachine> DurableNode<M> {
                 return Ok(());
             }
 
-            // On a follower, raft-rs would forward these requests to the leader under the id of
-            // their first sender. A transport that authenticates its peers takes such a message for
-            // a forgery. The sender of a `ReadIndex` request repeats it at its next tick.
-            MessageType::MsgPropose
-            | MessageType::MsgTransferLeader
-            | MessageType::MsgReadIndex
-                if !is_leader =>
-            {
-                return Ok(());
-            }
-
-            MessageType::MsgPropose => {
-                self.check_plain_proposal(&mut message);
-
-                // raft-rs panics at a proposal without entries.
-                if message.entries.is_empty() {
-                    return Ok(());
-                }
-            }
+            // On a follower, raft-rs would forward this request to the leader under the id of its
+            // first sender. A transport that authenticates its peers takes such a message for a
+            // forgery. The sender repeats the request at its next tick.
+            MessageType::MsgReadIndex if !is_leader => return Ok(()),
 
             MessageType::MsgTimeoutNow => {
                 // The leader asks this node to campaign, which has to wait until its log is written
@@ -199,15 +169,22 @@ impl<M: StateMachine> DurableNode<M> {
             _ => {}
         }
 
-        self.step_raft(message, sender_report);
+        self.step_raft(message, attachment.membership_data, sender_report);
         Ok(())
     }
 
     /// Passes a message to raft-rs by way of `Followers::step`. Also keeps the membership data that
     /// comes with a snapshot, notes the answer to a roll call, and notices when a joined node has
     /// caught up for the first time.
-    fn step_raft(&mut self, message: Message, sender_report: Report) {
-        self.membership_data.receive(&message);
+    fn step_raft(
+        &mut self,
+        message: Message,
+        membership_data: Option<MembershipValue>,
+        sender_report: Report,
+    ) {
+        if let Some(value) = membership_data {
+            self.membership_data.receive(value);
+        }
         if let Some(roll_call) = &mut self.roll_call {
             roll_call.receive(&message);
         }
@@ -216,4 +193,19 @@ impl<M: StateMachine> DurableNode<M> {
         self.election.first_catch_up.update(&self.raw.raft);
         roll_call::end_if_decided(&mut self.roll_call, &mut self.raw, &mut self.requests);
     }
+}
+
+/// Returns whether a step of a transfer is of the current term.
+///
+/// Heartbeats can wait behind a whole window of chunks, so such a step of the leader also resets
+/// the election timer, as a heartbeat does.
+fn accept_transfer_step(raft: &mut Raft<RaftMachineStorage>, route: Route) -> bool {
+    if route.term != raft.term {
+        return false;
+    }
+
+    if route.from == raft.leader_id {
+        raft.election_elapsed = 0;
+    }
+    true
 }

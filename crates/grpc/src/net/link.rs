@@ -11,7 +11,6 @@ use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::RaftMessage;
 use raft_rocks_node::Envelope;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -149,7 +148,7 @@ impl Sender {
     fn send(&self, envelope: &Envelope) {
         if let Some(stream) = &self.stream
             && !stream.queue.is_closed()
-            && let Some(reservation) = self.budget.try_reserve(envelope.message().size() as usize)
+            && let Some(reservation) = self.budget.try_reserve(envelope.payload_bytes() as usize)
             && let Ok(bytes) = envelope.to_bytes()
         {
             let mut frames = split(bytes.into());
@@ -239,6 +238,7 @@ impl Route {
 #[cfg(test)]
 mod tests {
     use raft_rocks::raft::eraftpb::{Message, MessageType};
+    use raft_rocks_testkit::envelope::Wire;
     use raft_rocks_testkit::{DEADLINE, until};
     use tokio::net::{TcpListener, TcpSocket};
 
@@ -284,7 +284,7 @@ mod tests {
             ..Message::default()
         };
         message.set_msg_type(MessageType::MsgHeartbeat);
-        let envelope = Envelope::from_plain("blue", message).unwrap();
+        let envelope = Envelope::from_bytes(&Wire::raft("blue", message).encode()).unwrap();
         for _ in 0..100 {
             link.send(&envelope, Lane::Bulk);
         }

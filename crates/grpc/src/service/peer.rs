@@ -295,7 +295,7 @@ impl PeerService {
         let reservation = shared.intake.messages.reserve(envelope.len()).await;
         let envelope = Envelope::from_bytes(envelope)?;
 
-        let from = envelope.message().from;
+        let from = envelope.sender();
         if from != sender.id || envelope.to() != own_id {
             return Err(Error::denied(format!(
                 "a message from {from} to {} is on the stream from {} to {own_id}",

@@ -45,7 +45,9 @@ impl CommitDelay {
 
     /// Returns an envelope if it has to leave now, and otherwise holds it.
     pub(super) fn pass(&mut self, envelope: Envelope, now: Instant) -> Option<Envelope> {
-        let message = envelope.message();
+        let Some(message) = envelope.message() else {
+            return Some(envelope);
+        };
         if message.get_msg_type() != MessageType::MsgAppend {
             return Some(envelope);
         }
@@ -88,6 +90,7 @@ impl CommitDelay {
 #[cfg(test)]
 mod tests {
     use raft_rocks::raft::eraftpb::{Entry, Message};
+    use raft_rocks_testkit::envelope::Wire;
 
     use super::*;
 
@@ -100,7 +103,7 @@ mod tests {
         };
         message.set_msg_type(kind);
         change(&mut message);
-        Envelope::from_plain("blue", message).unwrap()
+        Envelope::from_bytes(&Wire::raft("blue", message).encode()).unwrap()
     }
 
     fn commit(index: u64) -> Envelope {

@@ -124,7 +124,7 @@ impl<M: Machine> EventLoop<M> {
     /// Passes a message to the node. Returns only the errors that have stopped it.
     fn receive(&mut self, envelope: Envelope) -> Result<()> {
         if envelope.is_forward() {
-            let proposer = envelope.message().from;
+            let proposer = envelope.sender();
             self.peers
                 .commit_delay
                 .record_forward(proposer, Instant::now());

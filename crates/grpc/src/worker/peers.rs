@@ -112,7 +112,11 @@ impl Peers {
 
 /// Lets the messages pass that keep a leader in office, elect one, or confirm a read.
 fn lane_of(envelope: &Envelope) -> Lane {
-    match envelope.message().get_msg_type() {
+    let Some(message) = envelope.message() else {
+        return Lane::Bulk;
+    };
+
+    match message.get_msg_type() {
         MessageType::MsgHeartbeat
         | MessageType::MsgHeartbeatResponse
         | MessageType::MsgAppendResponse

@@ -12,7 +12,7 @@ use raft_rocks_grpc::internal::peer::{
     edit, frame,
 };
 use raft_rocks_grpc::{AdminClient, ErrorKind, Party};
-use raft_rocks_node::Envelope;
+use raft_rocks_testkit::envelope::Wire;
 use raft_rocks_testkit::until;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::{Channel, Endpoint};
@@ -72,12 +72,7 @@ impl Caller {
             ..Message::default()
         };
         message.set_msg_type(MessageType::MsgRequestPreVoteResponse);
-        frame(
-            Envelope::from_plain(&self.cluster, message)
-                .unwrap()
-                .to_bytes()
-                .unwrap(),
-        )
+        frame(Wire::raft(&self.cluster, message).encode())
     }
 
     async fn send(&self, frames: Vec<Frame>) -> Result<(), Status> {

@@ -20,6 +20,7 @@ use crate::harness::counters::{Machine, PLACES, Place};
 use crate::harness::foreign::assert_durable_node_refuses;
 use crate::harness::running::Running;
 use crate::harness::setup::CLUSTER;
+use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{
     Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, REQUEST_TIMEOUT_TICKS, assert_refused,
 };
@@ -41,7 +42,7 @@ impl Cluster {
     fn heartbeat(&mut self, from: u64, to: u64) -> Envelope {
         (0..HEARTBEAT_TICKS).for_each(|_| self.node(from).tick());
         let mut sent = self.output(from);
-        sent.retain(|m| m.to() == to && m.message().get_msg_type() == MessageType::MsgHeartbeat);
+        sent.retain(|m| m.to() == to && m.kind() == Some(MessageType::MsgHeartbeat));
         sent.remove(0)
     }
 }
@@ -477,10 +478,7 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
 
     for kind in [MessageType::MsgAppend, MessageType::MsgTimeoutNow] {
         message.set_msg_type(kind);
-        cluster
-            .node(2)
-            .step(Envelope::from_plain(CLUSTER, message.clone()).unwrap())
-            .unwrap();
+        cluster.node(2).step(envelope_of(message.clone())).unwrap();
     }
 
     // The second reason is that the longest election timeout passes. These ticks handle no Ready,

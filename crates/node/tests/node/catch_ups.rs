@@ -6,8 +6,8 @@ use raft::eraftpb::MessageType;
 
 use crate::common::logging::warnings;
 use crate::harness::counters::Place;
-use crate::harness::network::is_chunk;
 use crate::harness::setup::{KIB, MIB, Setup, scaled};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, Load, Node};
 
 fn mib_per_second(mib: u64) -> Load {
@@ -32,8 +32,9 @@ fn former_leader_needs_no_snapshot_after_a_short_absence() {
 fn begin_restore(cluster: &mut Cluster) {
     let restores = cluster.node(2).machine().restores;
     cluster.lose(|envelope| {
-        let message = envelope.message();
-        message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
+        envelope.message().is_some_and(|message| {
+            message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
+        })
     });
     cluster.cut_off(&[]);
     cluster.wait_until(|cluster| cluster.node(2).machine().restores > restores);
@@ -76,7 +77,7 @@ fn with_slow_voter() -> Cluster {
     setup.config.kept_bytes = scaled(MIB);
     let cluster = Cluster::with(3, setup);
     cluster.lose(|envelope| {
-        envelope.to() == 3 && (is_chunk(envelope) || !envelope.message().entries.is_empty())
+        envelope.to() == 3 && (envelope.is_chunk() || !envelope.entries().is_empty())
     });
     cluster
 }

@@ -8,6 +8,7 @@ use raft_rocks_node::{Outcome, Role};
 use crate::harness::counters::Place;
 use crate::harness::history::History;
 use crate::harness::setup::Setup;
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, Node, assert_refused};
 
 /// One change promotes node 3 and demotes node 2. Either of them is cut off once the configuration
@@ -22,7 +23,7 @@ fn joint_configuration_commits_only_with_both_majorities() {
         let swap = [(AddNode, 3), (AddLearnerNode, 2)];
         let change = cluster.begin_change(&swap);
         let index = cluster.node(1).status().last_index;
-        cluster.lose(move |envelope| envelope.to() == absent && envelope.message().commit >= index);
+        cluster.lose(move |envelope| envelope.to() == absent && envelope.commit() >= index);
         cluster.settle();
 
         cluster.propose(1);
@@ -180,8 +181,7 @@ fn late_responses_confirm_no_change() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let remove = |cluster: &mut Cluster| cluster.node(1).change_members(&[(RemoveNode, 2)]);
     let (keep, late) = std::sync::mpsc::channel();
-    cluster
-        .lose(move |envelope| envelope.message().from == 3 && keep.send(envelope.clone()).is_ok());
+    cluster.lose(move |envelope| envelope.sender() == 3 && keep.send(envelope.clone()).is_ok());
     cluster.tick(&[1], 2);
     cluster.node(1).read();
     let earlier = remove(&mut cluster).unwrap();

@@ -4,11 +4,12 @@ use std::ops::RangeInclusive;
 
 use raft::eraftpb::ConfChangeType::RemoveNode;
 use raft::eraftpb::MessageType::MsgHeartbeatResponse;
-use raft_rocks_node::{Context, Envelope};
+use raft_rocks_node::Context;
 
 use crate::common::logging;
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place};
-use crate::harness::setup::{CLUSTER, KIB, Setup};
+use crate::harness::setup::{KIB, Setup};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, HEARTBEAT_TICKS, Node};
 
 type Changes = fn(&mut Context);
@@ -168,14 +169,12 @@ fn member_in_memory_causes_no_alarm() {
 fn one_small_envelope_covers_a_long_backlog() {
     let mut cluster = Cluster::new(2, Place::Rows);
     add_changes(&mut cluster, 2, wrong_value_at::<5_000>);
-    cluster.lose(|envelope| envelope.message().get_msg_type() == MsgHeartbeatResponse);
+    cluster.lose(|envelope| envelope.kind() == Some(MsgHeartbeatResponse));
     run_to(&mut cluster, 8_001);
     assert_agreement(&mut cluster, 0);
 
-    // The request needs nothing but the Raft message, which every version decodes.
     (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
-    let heartbeat = cluster.output(1).remove(0).into_plain();
-    let heartbeat = Envelope::from_plain(CLUSTER, heartbeat).unwrap();
+    let heartbeat = cluster.output(1).remove(0);
     cluster.node(2).step(heartbeat).unwrap();
 
     let response = cluster.output(2).remove(0);
@@ -188,7 +187,7 @@ fn one_small_envelope_covers_a_long_backlog() {
 
 /// Other hashes would raise false alarms during an upgrade.
 #[test]
-fn digests_and_their_encoding_are_stable() {
+fn digests_are_stable() {
     let mut cluster = Cluster::new(2, Place::Rows);
     add_changes(&mut cluster, 2, |context| {
         context.delete_range(FAMILY, "a".."b");
@@ -201,10 +200,9 @@ fn digests_and_their_encoding_are_stable() {
     (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
     let heartbeat = cluster.output(1).remove(0);
     cluster.node(2).step(heartbeat).unwrap();
-    let bytes = cluster.output(2).remove(0).to_bytes().unwrap();
+    let attachment = cluster.output(2).remove(0).wire().header.raft.unwrap();
 
-    // The two checkpoints follow the fixed header.
-    let hex = String::from_iter(bytes[31..65].iter().map(|byte| format!("{byte:02x}")));
-    expect_test::expect!["8002000000000000000100000000000000000000000000000011c48c4e3450868f69"]
-        .assert_eq(&hex);
+    let checkpoints = attachment.checkpoints.iter();
+    let sums = Vec::from_iter(checkpoints.map(|checkpoint| (checkpoint.index, checkpoint.sum)));
+    assert_eq!(sums, [(1, 0), (17, 0xc48c_4e34_5086_8f69)]);
 }

@@ -7,11 +7,11 @@ use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft_rocks::RaftStore;
 use raft_rocks_node::ErrorKind::Corruption;
-use raft_rocks_node::{Envelope, Outcome};
+use raft_rocks_node::Outcome;
 
 use crate::common::copy_live;
 use crate::harness::counters::Place;
-use crate::harness::setup::CLUSTER;
+use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{Cluster, ELECTION_TICKS, Node, assert_refused, force_new_cluster};
 
 /// A copy of the store of a node.
@@ -123,8 +123,7 @@ fn leader_confirms_no_read_of_a_follower_that_has_not_matched_its_log() {
     cluster.restart_under(&[1, 2]);
     cluster.write(1, "new", 1);
     cluster.lose(|envelope| {
-        let message = envelope.message();
-        message.from == 3 && message.get_msg_type() != MessageType::MsgReadIndex
+        envelope.sender() == 3 && envelope.kind() != Some(MessageType::MsgReadIndex)
     });
 
     cluster.start(3, Node::restart).unwrap();
@@ -298,7 +297,7 @@ fn disputed_leader_gets_no_vote() {
         let mut cluster = Cluster::new(3, Place::Memory);
         cluster.restart_under(&[1, 2, 3]);
         let mut receive = |message| {
-            let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
+            let envelope = envelope_of(message);
             cluster.node(2).step(envelope).unwrap();
             cluster.output(2)
         };
@@ -341,7 +340,7 @@ fn impossible_messages_begin_a_dispute_and_change_no_entry() {
             }
             let before = cluster.node(2).status();
 
-            let envelope = Envelope::from_plain(CLUSTER, message.clone()).unwrap();
+            let envelope = envelope_of(message.clone());
             cluster.node(2).step(envelope).unwrap();
             cluster.output(2);
 
@@ -362,7 +361,7 @@ fn commit_from_a_pre_vote_makes_no_late_append_impossible() {
     cluster.lose_kind(MessageType::MsgAppendResponse);
     cluster.write(1, "x", 2);
     let step = |cluster: &mut Cluster, message| {
-        let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
+        let envelope = envelope_of(message);
         cluster.node(2).step(envelope).unwrap();
         cluster.output(2);
     };

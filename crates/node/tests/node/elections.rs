@@ -5,6 +5,7 @@ use raft::eraftpb::MessageType::{MsgRequestVote, MsgRequestVoteResponse, MsgTime
 use raft_rocks_node::Role;
 
 use crate::harness::counters::Place;
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS};
 
 const ALL: [u64; 3] = [1, 2, 3];
@@ -67,7 +68,7 @@ fn votes_and_their_requests_leave_after_a_sync() {
         cluster.node(id).handle_readies(send).unwrap();
 
         let envelope = sent.remove(0);
-        assert_eq!(envelope.message().get_msg_type(), kind);
+        assert_eq!(envelope.kind(), Some(kind));
         cluster.node(envelope.to()).step(envelope).unwrap();
     }
     assert_eq!(cluster.leader(), Some(2));

@@ -2,13 +2,18 @@
 
 use expect_test::expect;
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks::SnapshotReference;
 use raft_rocks_node::Envelope;
 use raft_rocks_node::ErrorKind::InvalidInput;
+use raft_rocks_testkit::envelope::Wire;
 
 use crate::common::entry;
 use crate::harness::counters::Place;
 use crate::harness::setup::CLUSTER;
+use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{Cluster, Node, assert_refused};
+
+const SEEDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/envelope");
 
 /// Returns a valid message from node 2 to node 1, which appends entry 3 in term 2.
 fn append() -> Message {
@@ -24,22 +29,47 @@ fn append() -> Message {
 }
 
 fn encoded() -> Vec<u8> {
-    Envelope::from_plain(CLUSTER, append())
-        .unwrap()
-        .to_bytes()
-        .unwrap()
+    envelope_of(append()).to_bytes().unwrap()
+}
+
+/// Returns the fuzzer's seed of this name.
+fn seed(name: &str) -> Vec<u8> {
+    std::fs::read(format!("{SEEDS}/{name}")).unwrap()
 }
 
 #[test]
 fn encoding_is_stable() {
     let hex = String::from_iter(encoded().iter().map(|byte| format!("{byte:02x}")));
 
-    expect!["02010200000000000000009ec9f7918d7dfc40000000000000000000000000000803100118022002280230023a07100218032201788aba6668"]
-        .assert_eq(&hex);
-    assert_eq!(
-        Envelope::from_bytes(&encoded()).unwrap().into_plain(),
-        append()
-    );
+    expect!["030f0a090940fc7d8d91f7c99e18022a000803100118022002280230023a0710021803220178a533fc3a"].assert_eq(&hex);
+    let decoded = Envelope::from_bytes(&encoded()).unwrap();
+    assert_eq!(decoded.message(), Some(&append()));
+}
+
+/// Nodes of this version have sent the seeds. Each must keep its meaning, which the second
+/// implementation confirms.
+#[test]
+fn envelope_of_each_kind_survives_both_decoders() {
+    let names = [
+        "append",
+        "chunk",
+        "chunk-request",
+        "digests",
+        "forward",
+        "heartbeat",
+        "offer",
+        "refusal",
+    ];
+
+    for name in names {
+        let bytes = seed(name);
+
+        let envelope = Envelope::from_bytes(&bytes).unwrap();
+        assert_eq!(envelope.to_bytes().unwrap(), bytes, "{name}");
+        assert_eq!(envelope.wire().encode(), bytes, "{name}");
+        assert_eq!(envelope.is_snapshot(), ["chunk", "offer"].contains(&name));
+        assert_eq!(envelope.is_forward(), name == "forward");
+    }
 }
 
 #[test]
@@ -61,40 +91,90 @@ fn truncated_and_altered_bytes_are_refused() {
 }
 
 #[test]
-fn later_version_is_refused() {
-    // The first byte is the version. Raise it, and replace the checksum in the last four bytes,
-    // so that only the version is wrong.
-    let mut bytes = encoded();
-    bytes.truncate(bytes.len() - 4);
-    bytes[0] += 1;
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+fn former_and_later_versions_are_refused() {
+    let former = Envelope::from_bytes(&seed("version-2"));
+    assert_refused(former, InvalidInput, "version 2, not 3; upgrade");
 
-    assert_refused(Envelope::from_bytes(&bytes), InvalidInput, "upgrade");
+    let later = envelope_of(append()).altered(|wire| wire.version += 1);
+    assert_refused(later, InvalidInput, "version 4, not 3; upgrade");
+
+    let unknown_kind = envelope_of(append()).altered(|wire| wire.header.raft = None);
+    assert_refused(unknown_kind, InvalidInput, "upgrade");
 }
 
 #[test]
 fn message_that_no_node_sends_is_refused() {
-    let faults: [fn(&mut Message); 5] = [
+    let faults: [fn(&mut Message); 7] = [
         // Node ids and terms begin at 1.
         |message| message.from = 0,
         |message| message.term = 0,
         // The entry has a later term than its sender.
         |message| message.entries[0].term = 3,
-        // This type never leaves a node.
+        // These types never leave a node.
         |message| message.set_msg_type(MessageType::MsgHup),
+        |message| message.set_msg_type(MessageType::MsgPropose),
+        |message| message.set_msg_type(MessageType::MsgTransferLeader),
         // The message contains no snapshot.
         |message| message.set_msg_type(MessageType::MsgSnapshot),
     ];
 
     for fault in faults {
-        let mut message = append();
-        fault(&mut message);
-        assert_refused(
-            Envelope::from_plain(CLUSTER, message),
-            InvalidInput,
-            "no node sends",
-        );
+        let altered = envelope_of(append()).altered(|wire| fault(&mut wire.message));
+        assert_refused(altered, InvalidInput, "no node sends");
     }
+}
+
+#[test]
+fn parts_that_do_not_belong_together_are_refused() {
+    type Fault = fn(&mut Wire);
+    let faults: [(&str, Fault); 9] = [
+        // An attachment is on another type of message.
+        ("heartbeat", |wire| wire.message = append()),
+        ("digests", |wire| wire.message = append()),
+        ("offer", |wire| wire.message = append()),
+        // An offer contradicts its snapshot.
+        ("offer", |wire| {
+            wire.message.mut_snapshot().mut_metadata().index += 1
+        }),
+        ("offer", |wire| {
+            wire.message.mut_snapshot().data = vec![1].into()
+        }),
+        // A Raft message follows another kind.
+        ("forward", |wire| wire.message = append()),
+        // A range is empty, or exceeds its snapshot.
+        ("chunk", |wire| {
+            wire.header.chunk.as_mut().unwrap().data.clear()
+        }),
+        ("chunk-request", |wire| {
+            wire.header.chunk_request.as_mut().unwrap().len = u64::MAX
+        }),
+        // A field has an unknown value.
+        ("append", |wire| wire.header.space_for = 3),
+    ];
+
+    for (name, fault) in faults {
+        let envelope = Envelope::from_bytes(&seed(name)).unwrap();
+        assert_refused(envelope.altered(fault), InvalidInput, "transport");
+    }
+}
+
+/// The store would refuse such a snapshot, and the node would have to stop.
+#[test]
+fn reference_to_a_file_without_an_offer_is_refused() {
+    let offer = Envelope::from_bytes(&seed("offer")).unwrap();
+
+    let altered = offer.altered(|wire| {
+        let offer = wire.header.raft.as_mut().unwrap().offer.take().unwrap();
+        let reference = SnapshotReference {
+            index: offer.snapshot.index,
+            term: offer.snapshot.term,
+            data_bytes: offer.snapshot.data_bytes,
+            data_crc: offer.snapshot.data_crc,
+        };
+        wire.message.mut_snapshot().data = reference.to_bytes().to_vec().into();
+    });
+
+    assert_refused(altered, InvalidInput, "no node sends");
 }
 
 /// A message for node 1 arrives with the name of another cluster, or at node 2. Its term is higher
@@ -108,7 +188,7 @@ fn misdirected_envelope_changes_nothing() {
     for (name, id, fault) in [("other", 1, "another name"), (CLUSTER, 2, "another node")] {
         let node = cluster.node(id);
         let before = node.status();
-        let envelope = Envelope::from_plain(name, message.clone()).unwrap();
+        let envelope = Envelope::from_bytes(&Wire::raft(name, message.clone()).encode()).unwrap();
         assert_refused(node.step(envelope), InvalidInput, fault);
         assert_eq!(node.status(), before);
         assert_eq!(cluster.output(id), []);
@@ -116,7 +196,7 @@ fn misdirected_envelope_changes_nothing() {
 }
 
 /// Node 2 also runs in group 7 of a store, with the same cluster name, voters and initial state.
-/// There it must refuse the messages of group 0, unless a plain `RawNode` has sent them.
+/// There it must refuse the messages of group 0.
 ///
 /// Regression: the replica applied the command of the other group.
 #[test]
@@ -132,7 +212,7 @@ fn envelope_of_another_group_is_refused() {
     assert_refused(other.step(append.clone()), InvalidInput, "another group");
     assert_eq!(other.leader(), None);
 
-    let plain = Envelope::from_plain(CLUSTER, append.into_plain()).unwrap();
-    other.step(plain).unwrap();
+    let renamed = append.altered(|wire| wire.header.cluster.group = 7);
+    other.step(renamed.unwrap()).unwrap();
     assert_eq!(other.leader(), Some(1));
 }

@@ -9,11 +9,12 @@ use crate::common::logging::warnings;
 use crate::harness::counters::Place;
 use crate::harness::link::{LINK_KINDS, LinkKind};
 use crate::harness::network::Links;
-use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Load, command};
 
 fn has_entries(envelope: &Envelope) -> bool {
-    !envelope.message().entries.is_empty()
+    !envelope.entries().is_empty()
 }
 
 #[derive(Debug)]
@@ -130,13 +131,11 @@ fn append_that_begins_before_the_commit_index_is_not_lost() {
     cluster.node(1).propose("x").unwrap();
     let both = cluster.output(1).remove(0);
 
-    let mut first = both.message().clone();
-    first.entries.pop();
-    first.commit = first.index + 1;
-    cluster
-        .node(2)
-        .step(Envelope::from_plain(CLUSTER, first).unwrap())
-        .unwrap();
+    let first = both.altered(|wire| {
+        wire.message.entries.pop();
+        wire.message.commit = wire.message.index + 1;
+    });
+    cluster.node(2).step(first.unwrap()).unwrap();
     cluster.node(2).step(both).unwrap();
     cluster.settle();
 

@@ -1,17 +1,16 @@
 //! Commands that a follower proposes, with lost, repeated and overtaken messages.
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
-use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgPropose};
-use raft::eraftpb::{Message, MessageType};
-use raft_rocks::RaftMessage;
+use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse};
 use raft_rocks_node::ErrorKind::{Busy, InvalidInput, NotLeader, Rejected, StorageFull};
 use raft_rocks_node::{Envelope, ErrorKind, Outcome, RequestId, Result, Role};
+use raft_rocks_testkit::envelope::{Forward, Refusal};
 
-use crate::common::entry;
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::link::LinkKind;
 use crate::harness::network::Links;
-use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup};
+use crate::harness::setup::{KIB, MBIT, MIB, Setup};
+use crate::harness::wire::Inspect;
 use crate::harness::{
     Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Node, TICK, assert_refused,
     command,
@@ -22,8 +21,6 @@ const ALL: [u64; 3] = [1, 2, 3];
 /// The outcome of the first command: its index, and the new value of its counter.
 const FIRST_APPLIED: Option<Outcome<(u64, u64)>> =
     Some(Outcome::Applied((FIRST_PROPOSAL_INDEX, 1)));
-/// The type of the Raft message in a refusal.
-const REFUSAL: MessageType = MessageType::MsgUnreachable;
 
 /// Proposes a command on node 2, and returns its forward instead of sending it.
 fn intercept(cluster: &mut Cluster, command: &str) -> (RequestId, Envelope) {
@@ -58,25 +55,12 @@ fn assert_is_refusal(cluster: &Cluster, request: RequestId, kind: ErrorKind, rea
     assert!(refusal.to_string().contains(reason), "{refusal}");
 }
 
-/// Returns the result of decoding an envelope whose bytes before the checksum are changed.
-fn with_bytes(envelope: &Envelope, change: impl FnOnce(&mut Vec<u8>)) -> Result<Envelope> {
-    let mut bytes = envelope.to_bytes().unwrap();
-    bytes.truncate(bytes.len() - 4);
-    change(&mut bytes);
-
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    Envelope::from_bytes(&bytes)
+fn altered_forward(envelope: &Envelope, change: impl FnOnce(&mut Forward)) -> Result<Envelope> {
+    envelope.altered(|wire| change(wire.header.forward.as_mut().unwrap()))
 }
 
-fn with_message(envelope: &Envelope, change: impl FnOnce(&mut Message)) -> Result<Envelope> {
-    let mut message = envelope.message().clone();
-    let former_len = message.size() as usize;
-    change(&mut message);
-
-    with_bytes(envelope, |bytes| {
-        bytes.truncate(bytes.len() - former_len);
-        bytes.extend(message.to_bytes().unwrap());
-    })
+fn altered_refusal(envelope: &Envelope, change: impl FnOnce(&mut Refusal)) -> Result<Envelope> {
+    envelope.altered(|wire| change(wire.header.refusal.as_mut().unwrap()))
 }
 
 /// Stops node 1, and lets the others elect a successor without a tick.
@@ -206,7 +190,7 @@ fn overtaken_command_is_dropped_and_never_applied() {
 fn fence_drops_a_lost_command_and_one_whose_refusal_is_lost() {
     for (command, is_delivered) in [("x", false), ("refused", true)] {
         let mut cluster = Cluster::new(3, Place::Memory);
-        cluster.lose_kind(REFUSAL);
+        cluster.lose(|envelope| envelope.wire().header.refusal.is_some());
         let (request, forward) = intercept(&mut cluster, command);
         if is_delivered {
             deliver(&mut cluster, &forward);
@@ -389,10 +373,10 @@ fn flood_of_forwards_takes_bounded_memory_on_the_leader() {
 
     // The reasons alternate, so that no two refusals can share a message.
     let flood = |first: u64| {
-        let pair = [entry(0, 0, "refused"), entry(0, 0, &*command(2 * KIB))];
-        let flood = with_message(&forward, |message| {
-            message.index = first;
-            message.entries = pair.iter().cycle().take(100).cloned().collect();
+        let pair = [b"refused".to_vec(), command(2 * KIB)];
+        let flood = altered_forward(&forward, |forward| {
+            forward.first_number = first;
+            forward.commands = pair.iter().cycle().take(100).cloned().collect();
         });
         flood.unwrap()
     };
@@ -414,12 +398,11 @@ fn leader_gives_up_its_term_instead_of_forgetting_a_start() {
     deliver(&mut cluster, &forward);
     let (_, refused) = intercept(&mut cluster, "refused");
 
-    for start in 1..=4096_u128 {
+    for start in 1..=4096 {
         assert_eq!(cluster.node(1).status().role, Role::Leader);
         assert_ignored(&mut cluster, &forward);
 
-        let context = start.to_be_bytes().to_vec();
-        let foreign = with_message(&refused, |message| message.context = context.into());
+        let foreign = altered_forward(&refused, |forward| forward.start.low ^= start);
         cluster.node(1).step(foreign.unwrap()).unwrap();
         cluster.output(1);
     }
@@ -431,7 +414,7 @@ fn leader_gives_up_its_term_instead_of_forgetting_a_start() {
 #[test]
 fn leader_refuses_the_commands_of_a_lagging_member() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.lose(|envelope| envelope.to() == 2 && envelope.message().get_msg_type() == MsgAppend);
+    cluster.lose(|envelope| envelope.to() == 2 && envelope.kind() == Some(MsgAppend));
     cluster.propose(1);
     cluster.tick(&ALL, ELECTION_TICKS);
     cluster.take_traffic(2);
@@ -445,13 +428,13 @@ fn leader_refuses_the_commands_of_a_lagging_member() {
     assert_eq!(cluster.take_traffic(2).messages, 1);
 }
 
-/// The disk has filled between the proposal and its forward, whose third byte reports the space.
+/// The disk has filled between the proposal and its forward, which reports the space.
 #[test]
 fn leader_refuses_the_commands_of_a_full_member() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let (request, forward) = intercept(&mut cluster, "x");
 
-    let full = with_bytes(&forward, |bytes| bytes[2] = 0).unwrap();
+    let full = forward.altered(|wire| wire.header.space_for = 0).unwrap();
     deliver(&mut cluster, &full);
 
     assert_is_refusal(&cluster, request, StorageFull, "its disk is full");
@@ -507,45 +490,6 @@ fn all_nodes_apply_a_command_as_the_check_of_the_leader_has_changed_it() {
 }
 
 #[test]
-fn leader_checks_the_commands_of_a_plain_node_too() {
-    let mut cluster = Cluster::new(2, Place::Memory);
-
-    for commands in [&["refused"][..], &["x", "panicking", "x"]] {
-        let mut proposal = Message::default();
-        proposal.set_msg_type(MsgPropose);
-        proposal.from = 2;
-        proposal.to = 1;
-        proposal.entries = commands.iter().map(|data| entry(0, 0, *data)).collect();
-        deliver(
-            &mut cluster,
-            &Envelope::from_plain(CLUSTER, proposal).unwrap(),
-        );
-    }
-
-    assert_eq!(cluster.count(1), 2);
-}
-
-/// A plain leader would append each copy of a `MsgPropose`, and knows no other way to forward.
-#[test]
-fn follower_of_a_plain_leader_names_it_instead_of_forwarding() {
-    let mut cluster = Cluster::new(3, Place::Memory);
-    let (_, forward) = intercept(&mut cluster, "x");
-    assert!(raft::raw_node::is_local_msg(
-        forward.message().get_msg_type()
-    ));
-
-    let mut heartbeat = Message::default();
-    heartbeat.set_msg_type(MsgHeartbeat);
-    heartbeat.from = 3;
-    heartbeat.to = 2;
-    heartbeat.term = 3;
-    let plain = Envelope::from_plain(CLUSTER, heartbeat).unwrap();
-    cluster.node(2).step(plain).unwrap();
-
-    assert_refused(cluster.node(2).propose("x"), NotLeader, "node 3");
-}
-
-#[test]
 fn proposer_learns_of_its_commit_despite_skip_bcast_commit() {
     let mut setup = Setup::new(Place::Memory);
     setup.config.raft.skip_bcast_commit = true;
@@ -578,55 +522,44 @@ fn malformed_forwards_and_refusals_are_refused() {
     cluster.node(1).step(forward.clone()).unwrap();
     let refusal = cluster.output(1).remove(0);
 
-    let faults: [fn(&mut Message); 5] = [
-        |message| message.term = 0,
-        |message| message.from = 0,
-        |message| message.entries.clear(),
-        |message| message.context.truncate(15),
-        |message| message.index = u64::MAX,
+    let forward_faults: [fn(&mut Forward); 4] = [
+        |forward| forward.route.term = 0,
+        |forward| forward.route.from = 0,
+        |forward| forward.commands.clear(),
+        |forward| forward.first_number = u64::MAX,
     ];
-    for envelope in [&forward, &refusal] {
-        for fault in faults {
-            assert_refused(with_message(envelope, fault), InvalidInput, "transport");
-        }
+    for fault in forward_faults {
+        assert_refused(altered_forward(&forward, fault), InvalidInput, "transport");
+    }
 
-        let plain = Envelope::from_plain(CLUSTER, envelope.message().clone());
-        assert_refused(plain, InvalidInput, "transport");
+    let refusal_faults: [fn(&mut Refusal); 3] = [
+        |refusal| refusal.route.term = 0,
+        |refusal| refusal.route.from = 0,
+        |refusal| refusal.first_number = refusal.last_number + 1,
+    ];
+    for fault in refusal_faults {
+        assert_refused(altered_refusal(&refusal, fault), InvalidInput, "transport");
     }
 }
 
 #[test]
-fn refusal_of_another_term_or_of_no_number_ends_no_command() {
+fn refusal_of_another_term_start_or_number_ends_no_command() {
     let mut cluster = Cluster::new(2, Place::Memory);
     let (request, forward) = intercept(&mut cluster, "refused");
     cluster.node(1).step(forward).unwrap();
     let refusal = cluster.output(1).remove(0);
 
-    let faults: [fn(&mut Message); 3] = [
-        |message| message.term += 1,
-        |message| message.commit = 0,
-        |message| message.index = u64::MAX - 1,
+    let faults: [fn(&mut Refusal); 3] = [
+        |refusal| refusal.route.term += 1,
+        |refusal| refusal.start.low ^= 1,
+        |refusal| [refusal.first_number, refusal.last_number] = [u64::MAX - 1, u64::MAX],
     ];
     for fault in faults {
-        deliver(&mut cluster, &with_message(&refusal, fault).unwrap());
+        deliver(&mut cluster, &altered_refusal(&refusal, fault).unwrap());
         assert_eq!(cluster.outcome(request), None);
     }
 
-    let unknown_kind = with_message(&refusal, |message| message.reject_hint = u64::MAX);
+    let unknown_kind = altered_refusal(&refusal, |refusal| refusal.kind_code = u32::MAX);
     deliver(&mut cluster, &unknown_kind.unwrap());
     assert_is_refusal(&cluster, request, Busy, "as commanded");
-}
-
-/// Only the data of a forwarded entry counts, so a member cannot change the configuration with it.
-#[test]
-fn forwarded_entry_of_another_type_is_a_command() {
-    let mut cluster = Cluster::new(2, Place::Memory);
-    let (request, forward) = intercept(&mut cluster, "x");
-
-    let change = with_message(&forward, |message| {
-        message.entries[0].set_entry_type(raft::eraftpb::EntryType::EntryConfChangeV2);
-    });
-    deliver(&mut cluster, &change.unwrap());
-
-    assert_eq!(cluster.outcome(request), FIRST_APPLIED);
 }

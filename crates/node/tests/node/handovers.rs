@@ -6,6 +6,7 @@ use raft_rocks_node::ErrorKind::{Busy, InvalidInput, NotLeader};
 use raft_rocks_node::{Outcome, RequestId, Role};
 
 use crate::harness::counters::Place;
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Load, Node, assert_refused};
 
 fn small_writes_per_second(rate: u64) -> Load {
@@ -142,7 +143,7 @@ fn remove_leader_without_its_commit() -> (Cluster, RequestId) {
     let mut cluster = Cluster::new(2, Place::Memory);
     let change = cluster.begin_change(&[(RemoveNode, 1)]);
     let index = cluster.node(1).status().last_index;
-    cluster.lose(move |envelope| envelope.message().commit >= index);
+    cluster.lose(move |envelope| envelope.commit() >= index);
     cluster.settle();
     (cluster, change)
 }
@@ -155,7 +156,7 @@ fn removed_leader_waits_until_the_others_know_of_the_commit() {
 
     // The next heartbeat brings the commit to node 2. Only the request to campaign is lost now, so
     // node 2 will have to elect itself after node 1 has stopped.
-    cluster.lose(|envelope| envelope.message().get_msg_type() == MessageType::MsgTimeoutNow);
+    cluster.lose(|envelope| envelope.kind() == Some(MessageType::MsgTimeoutNow));
     cluster.tick(&[1], HEARTBEAT_TICKS);
     assert_eq!(cluster.outcome(change), Some(Outcome::MembersChanged));
     assert_eq!(cluster.node(1).status().role, Role::NonMember);
@@ -193,9 +194,7 @@ fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
     let mut reports = Vec::new();
     cluster
         .node(2)
-        .handle_readies(|envelope| {
-            reports.push((envelope.message().commit, store.stats().syncs - before))
-        })
+        .handle_readies(|envelope| reports.push((envelope.commit(), store.stats().syncs - before)))
         .unwrap();
 
     assert_eq!(reports, [(FIRST_PROPOSAL_INDEX, 1)]);
@@ -247,7 +246,7 @@ fn handover_succeeds_if_it_overtakes_the_commit_of_a_promotion() {
     cluster.change(AddLearnerNode, 2);
 
     let promotion_index = cluster.node(1).status().last_index + 1;
-    cluster.lose(move |sent| sent.to() == 2 && sent.message().commit >= promotion_index);
+    cluster.lose(move |sent| sent.to() == 2 && sent.commit() >= promotion_index);
     cluster.node(1).change_members(&[(AddNode, 2)]).unwrap();
     cluster.settle();
 
@@ -255,7 +254,7 @@ fn handover_succeeds_if_it_overtakes_the_commit_of_a_promotion() {
     cluster.settle();
     assert_eq!(cluster.node(2).status().role, Role::Learner);
 
-    cluster.lose(|sent| sent.message().get_msg_type() == MessageType::MsgTimeoutNow);
+    cluster.lose(|sent| sent.kind() == Some(MessageType::MsgTimeoutNow));
     cluster.tick(&[1], HEARTBEAT_TICKS);
     assert_eq!(cluster.leader(), Some(2));
 }

@@ -1,14 +1,13 @@
 //! Transports that drop large messages.
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
-use raft::eraftpb::{Message, MessageType};
-use raft_rocks_node::Envelope;
 use raft_rocks_node::ErrorKind::InvalidInput;
+use raft_rocks_node::Outcome;
 
-use crate::common::entry;
 use crate::common::logging::warnings;
 use crate::harness::counters::Place;
-use crate::harness::setup::{CLUSTER, KIB, MIB, Setup};
+use crate::harness::setup::{KIB, MIB, Setup};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, Node, assert_refused, command};
 
 const OPTION: &str = "envelope_bytes_max";
@@ -72,15 +71,22 @@ fn changes_and_forwarded_proposals_above_the_limit_are_refused() {
     let changes = Vec::from_iter((3..1000).map(|id| (AddLearnerNode, id)));
     assert_refused(leader.change_members(&changes), InvalidInput, OPTION);
 
-    let mut proposal = Message::default();
-    proposal.set_msg_type(MessageType::MsgPropose);
-    proposal.from = 2;
-    proposal.to = 1;
-    proposal.entries.push(entry(0, 0, command(SMALLEST_LIMIT)));
-    let envelope = Envelope::from_plain(CLUSTER, proposal).unwrap();
-    assert_refused(leader.step(envelope), InvalidInput, OPTION);
-
     assert!(!leader.raw().has_ready());
+
+    // A member with a higher limit would forward such a command.
+    let request = cluster.node(2).propose("x").unwrap();
+    let forward = cluster.output(2).remove(0).altered(|wire| {
+        wire.header.forward.as_mut().unwrap().commands = vec![command(SMALLEST_LIMIT)];
+    });
+    cluster.node(1).step(forward.unwrap()).unwrap();
+    assert!(!cluster.node(1).raw().has_ready());
+
+    cluster.settle();
+    let Some(Outcome::Refused(refusal)) = cluster.outcome(request) else {
+        panic!("the leader has not refused the command");
+    };
+    assert_eq!(refusal.kind(), InvalidInput);
+    assert!(refusal.to_string().contains(OPTION), "{refusal}");
 }
 
 /// The leader restarts with a lower limit before its follower has got a large entry.

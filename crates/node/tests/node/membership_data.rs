@@ -6,11 +6,13 @@ use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, EntryType, Message, MessageType};
 use raft_rocks::RaftMessage;
 use raft_rocks_node::ErrorKind::InvalidInput;
-use raft_rocks_node::{Envelope, MembershipData, Outcome, stored_node};
+use raft_rocks_node::{MembershipData, Outcome, stored_node};
+use raft_rocks_testkit::envelope::MembershipValue;
 
 use crate::common::{entry, logging, snapshot};
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::setup::{CLUSTER, KIB, MIB, Setup};
+use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{
     Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Node, assert_refused, force_new_cluster,
 };
@@ -42,17 +44,19 @@ fn change(cluster: &mut Cluster, changes: &[(ConfChangeType, u64)], text: &str) 
     value
 }
 
-/// Passes a message to a node as if the plain `RawNode` `from` had sent it.
-fn step_plain(cluster: &mut Cluster, from: u64, to: u64, mut message: Message) {
-    message.from = from;
-    message.to = to;
-    let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
-    cluster.node(to).step(envelope).unwrap();
+/// Returns a message from node 1, which leads term 2, to node 2.
+fn from_leader(kind: MessageType) -> Message {
+    let mut message = Message::default();
+    message.set_msg_type(kind);
+    message.from = 1;
+    message.to = 2;
+    message.term = 2;
+    message
 }
 
 fn lose_entries_from(cluster: &Cluster, index: u64) {
     cluster.lose(move |envelope| {
-        let entries = &envelope.message().entries;
+        let entries = envelope.entries();
         entries.iter().any(|entry| entry.index >= index)
     });
 }
@@ -171,7 +175,7 @@ fn older_change_keeps_the_value_also_in_a_replay() {
     assert_eq!(data(&mut cluster, 2), value);
 }
 
-/// The second change is that of a plain `RawNode`, with its own bytes in both contexts.
+/// The second change is one that an adopted log could hold, with other bytes in both contexts.
 #[test]
 fn change_without_a_value_keeps_the_old_one() {
     let mut cluster = Cluster::new(2, Place::Memory);
@@ -185,45 +189,45 @@ fn change_without_a_value_keeps_the_old_one() {
     foreign.changes.push(single);
     foreign.context = FOREIGN_CONTEXT.into();
 
-    let mut entry = entry(0, 0, foreign.to_bytes().unwrap());
+    let status = cluster.node(2).status();
+    let mut entry = entry(status.last_index + 1, 2, foreign.to_bytes().unwrap());
     entry.set_entry_type(EntryType::EntryConfChangeV2);
     entry.context = FOREIGN_CONTEXT.into();
-    let mut proposal = Message::default();
-    proposal.set_msg_type(MessageType::MsgPropose);
-    proposal.entries.push(entry);
-    step_plain(&mut cluster, 2, 1, proposal);
-    cluster.settle();
+
+    let mut append = from_leader(MessageType::MsgAppend);
+    append.index = status.last_index;
+    append.log_term = 2;
+    append.commit = entry.index;
+    append.entries.push(entry);
+    cluster.node(2).step(envelope_of(append)).unwrap();
+    cluster.output(2);
 
     assert_eq!(cluster.node(2).members().learners, [3, 4]);
     assert_eq!(data(&mut cluster, 2), value);
 }
 
-/// The contexts also pin the encoding. Only the last one has a value with a higher index.
+/// The old value has the index 3.
 #[test]
 fn snapshot_replaces_the_value_only_by_a_newer_one() {
     let mut cluster = Cluster::new(2, Place::Memory);
     change(&mut cluster, NO_CHANGE, "old");
-    let cases: [(&[u8], &[u8]); 5] = [
-        (b"", b"old"),
-        (FOREIGN_CONTEXT, b"old"),
-        (b"\xffraft-rocks/membership-data\0short", b"old"),
-        (
-            b"\xffraft-rocks/membership-data\0\0\0\0\0\0\0\0\x02older",
-            b"old",
-        ),
-        (
-            b"\xffraft-rocks/membership-data\0\0\0\0\0\0\0\0\x04new",
-            b"new",
-        ),
+    let value = |index, text: &str| MembershipValue {
+        index,
+        bytes: text.into(),
+    };
+    let cases = [
+        (None, b"old"),
+        (Some(value(2, "older")), b"old"),
+        (Some(value(4, "new")), b"new"),
     ];
 
-    for (index, (context, expected)) in (10..).zip(cases) {
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgSnapshot);
-        message.term = 2;
-        message.context = context.into();
+    for (index, (attached, expected)) in (10..).zip(cases) {
+        let mut message = from_leader(MessageType::MsgSnapshot);
         message.set_snapshot(snapshot(index, 2, &[1, 2], b"{}"));
-        step_plain(&mut cluster, 1, 2, message);
+        let envelope = envelope_of(message).altered(|wire| {
+            wire.header.raft.as_mut().unwrap().membership_data = attached;
+        });
+        cluster.node(2).step(envelope.unwrap()).unwrap();
         cluster.output(2);
 
         assert_eq!(cluster.node(2).status().snapshot_index, index);

@@ -4,6 +4,7 @@ use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse};
 use raft_rocks_node::Outcome;
 
 use crate::harness::counters::Place;
+use crate::harness::wire::Inspect;
 use crate::harness::{
     Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, Node, REQUEST_TIMEOUT_TICKS, command,
 };
@@ -48,7 +49,7 @@ fn overwritten_proposal_can_still_be_applied() {
 
     // The first entry of node 5 reaches only node 1, and overwrites the proposal there.
     cluster.cut_off(&[]);
-    cluster.lose(|envelope| envelope.message().get_msg_type() == MsgAppend && envelope.to() != 1);
+    cluster.lose(|envelope| envelope.kind() == Some(MsgAppend) && envelope.to() != 1);
     elect(&mut cluster, 5, &[3, 4]);
     let log = &cluster.node(1).raw().raft.raft_log;
     assert_eq!(log.term(FIRST_PROPOSAL_INDEX), Ok(3));

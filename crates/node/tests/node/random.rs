@@ -1,5 +1,4 @@
-//! Random clusters of `DurableNode`s on real stores. A quarter of the nodes begin as the plain
-//! `RawNode` of `examples/embed_async.rs`.
+//! Random clusters of `DurableNode`s on real stores.
 //!
 //! Nodes join, leave, are cut off, fill their disks, and stop between any two calls. [`History`]
 //! checks each event. Half of the runs have slow links of any kind, and a third limit the size of
@@ -13,6 +12,9 @@
 //!
 //! In each fourth run, the nodes pause after each command, and so have a backlog between their
 //! calls.
+//!
+//! One run in six begins with plain `RawNode`s, those of `examples/embed_async.rs`. After a first
+//! phase of faults all of them stop, and `DurableNode`s adopt their stores.
 //!
 //! Many configuration changes of `DurableNode`s have membership data.
 //!
@@ -43,9 +45,10 @@ use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::member::{Member, Shared};
-use crate::harness::network::{Links, Network, is_chunk};
+use crate::harness::network::{Links, Network};
 use crate::harness::running::Running;
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, TICK};
 
 const ELECTION_TICKS: usize = 6;
@@ -58,10 +61,9 @@ const CLOCK: u64 = 1_800_000_000_000_000;
 /// The time that the group gets to recover after the faults. It must exceed the longest pause
 /// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds of `make test`. One of them has rows, and one has pauses.
+/// The seeds of `make test`. One of them has rows, one has pauses, and one has plain nodes.
 const BRIEF_ROUND: [u64; 4] = [1, 7, 30, 2146];
-/// The seeds of `make check`. Three of them have rows, and one has the default sizes. In the last
-/// one, three followers restart about ten times during their transfers.
+/// The seeds of `make check`. Three of them have rows, and one has the default sizes.
 const THOROUGH_ROUND: [u64; 13] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058, 11705];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
@@ -94,6 +96,7 @@ fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
     }
 
     setup.pauses = seed % 4 == 3;
+    setup.is_plain = seed % 4 == 2 && setup.place != Place::Rows;
 
     // Only one seed in 50 has the default sizes, because they make each open several times slower.
     if seed % 50 == 49 {
@@ -153,7 +156,8 @@ impl Run {
         if rng.bool() {
             cluster.network().links = slow_links(&mut rng);
         }
-        if rng.u8(..3) == 0 {
+        // A plain node sends whole snapshots, which a limit of the links would drop.
+        if rng.u8(..3) == 0 && !cluster.setup.is_plain {
             cluster.network().links.message_bytes_max =
                 Some(cluster.setup.config.envelope_bytes_max);
         }
@@ -397,10 +401,10 @@ impl Run {
         // Aim additional stops at snapshots and appends. A stop at a random time mostly interrupts
         // only a heartbeat.
         let has_snapshot = received.iter().any(Envelope::is_snapshot);
-        let has_chunk = received.iter().any(is_chunk);
+        let has_chunk = received.iter().any(Envelope::is_chunk);
         let has_append = received
             .iter()
-            .any(|m| m.message().get_msg_type() == MessageType::MsgAppend);
+            .any(|m| m.kind() == Some(MessageType::MsgAppend));
         let stops = (has_snapshot && self.fault(5)) || (has_append && self.fault(30));
 
         // Simulate a slow disk: a node sometimes learns of at most one completed write or sync.
@@ -460,6 +464,23 @@ impl Run {
         }
     }
 
+    fn drop_all_messages(&mut self) {
+        let links = self.cluster.network().links;
+        *self.cluster.network() = Network::default();
+        self.cluster.network().links = links;
+        self.echoes.clear();
+    }
+
+    /// Stops all plain nodes. The next start of each is that of a `DurableNode`.
+    fn end_plain_nodes(&mut self) {
+        self.cluster.setup.is_plain = false;
+        for member in self.cluster.members.values_mut() {
+            member.crash();
+            member.setup.is_plain = false;
+        }
+        self.drop_all_messages();
+    }
+
     /// Lets a random node with a state force a new cluster, and deletes all other nodes.
     fn force_new_cluster(&mut self, name: &str, min_index: u64) {
         let mut ids = self.ids();
@@ -478,10 +499,7 @@ impl Run {
         }
 
         // The nodes would refuse the messages of the former cluster.
-        let links = self.cluster.network().links;
-        *self.cluster.network() = Network::default();
-        self.cluster.network().links = links;
-        self.echoes.clear();
+        self.drop_all_messages();
 
         self.cluster.setup.config.cluster = name.to_owned();
         let member = self.cluster.member(survivor.unwrap());
@@ -582,6 +600,11 @@ impl Run {
 /// Runs one cluster, and returns the numbers of its events and the ticks of its recovery.
 fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     let mut run = Run::bootstrap(seed);
+    if run.cluster.setup.is_plain {
+        run.run_faults(FAULT_TICKS);
+        run.end_plain_nodes();
+    }
+
     run.run_faults(FAULT_TICKS);
     let mut ticks = run.recover();
     run.check_traffic();

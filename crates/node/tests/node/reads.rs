@@ -4,6 +4,7 @@ use raft::eraftpb::MessageType::{MsgAppend, MsgReadIndex, MsgReadIndexResp};
 use raft_rocks_node::{Outcome, RequestId, Role};
 
 use crate::harness::counters::Place;
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, REQUEST_TIMEOUT_TICKS};
 
 /// Starts a read, and asserts that it is still pending when no message is left.
@@ -42,7 +43,7 @@ fn deposed_leader_serves_no_read_until_it_has_caught_up() {
 #[test]
 fn confirmed_read_waits_for_its_entries_or_expires() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.lose(|envelope| envelope.to() == 2 && envelope.message().get_msg_type() == MsgAppend);
+    cluster.lose(|envelope| envelope.to() == 2 && envelope.kind() == Some(MsgAppend));
     cluster.propose(1);
 
     let expired = pending_read(&mut cluster, 2);
@@ -75,7 +76,7 @@ fn former_leader_forwards_no_read_request() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let read = cluster.node(2).read();
     let request = cluster.output(2).remove(0);
-    assert_eq!(request.message().get_msg_type(), MsgReadIndex);
+    assert_eq!(request.kind(), Some(MsgReadIndex));
 
     cluster.node(1).hand_over_to(3).unwrap();
     cluster.settle();
@@ -145,8 +146,7 @@ fn lost_read_request_is_repeated_in_the_next_term_without_a_tick() {
 fn read_on_an_idle_follower_needs_no_append_with_the_commit() {
     let mut cluster = Cluster::new(3, Place::Memory);
     cluster.lose(|envelope| {
-        let message = envelope.message();
-        let has_commit = message.entries.is_empty() && message.commit >= FIRST_PROPOSAL_INDEX;
+        let has_commit = envelope.entries().is_empty() && envelope.commit() >= FIRST_PROPOSAL_INDEX;
         envelope.to() == 2 && has_commit
     });
     cluster.propose(1);
@@ -163,7 +163,7 @@ fn read_on_an_idle_follower_needs_no_append_with_the_commit() {
 #[test]
 fn read_on_a_new_leader_waits_for_the_first_commit_of_its_term() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.lose(|envelope| envelope.message().commit >= FIRST_PROPOSAL_INDEX);
+    cluster.lose(|envelope| envelope.commit() >= FIRST_PROPOSAL_INDEX);
     cluster.propose(1);
     assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [1, 0, 0]);
 

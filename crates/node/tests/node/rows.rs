@@ -19,7 +19,8 @@ use crate::common::{copy_live, logging, snapshot};
 use crate::harness::counters::{FAMILY, Place};
 use crate::harness::group::Group;
 use crate::harness::probe::IMPORT_MODULE;
-use crate::harness::setup::{CLUSTER, MIB, Setup};
+use crate::harness::setup::{MIB, Setup};
+use crate::harness::wire::envelope_of;
 use crate::harness::{Cluster, Load, Node, assert_refused};
 
 const FAMILIES: &[&str] = &["a", "b", "c"];
@@ -138,7 +139,7 @@ fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
         message.term = 2;
         message.set_snapshot(snapshot(99, 2, &[1, 2, 3], data));
 
-        let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
+        let envelope = envelope_of(message);
         assert_refused(group.node(3).step(envelope), Failed, advice);
         assert_eq!(group.rows(3, "a").len(), 1);
     }

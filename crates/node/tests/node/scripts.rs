@@ -3,7 +3,7 @@
 //! A message is shown when it is sent, and stays in flight until `deliver` or `settle`. An entry is
 //! shown as `index@term`. A command in parentheses shows nothing.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test --test node scripts::` writes the expected results.
+//! `UPDATE_GOLDENFILES=1 cargo test -p raft-rocks-node --test node scripts::` writes the expected results.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,6 +19,7 @@ use raft_rocks_testkit::{scratch, small_files};
 use tempfile::TempDir;
 
 use crate::harness::ELECTION_TICKS;
+use crate::harness::wire::Inspect;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
@@ -201,7 +202,7 @@ impl Cluster {
             // raft-rs visits the members in the order of a hash map.
             sent.sort_by_key(Envelope::to);
             for envelope in sent {
-                let message = describe_message(envelope.message());
+                let message = describe_envelope(&envelope);
                 self.lines
                     .push(format!("{id} -> {}  {message}", envelope.to()));
                 self.in_flight.push(envelope);
@@ -244,6 +245,27 @@ fn describe_node(node: &DurableNode<Text>) -> String {
     )
 }
 
+fn describe_envelope(envelope: &Envelope) -> String {
+    if let Some(message) = envelope.message() {
+        return describe_message(message);
+    }
+
+    let term = envelope.term();
+    let header = envelope.wire().header;
+    if let Some(forward) = header.forward {
+        let commands = Vec::from_iter(forward.commands.iter().map(|command| text_of(command)));
+        let number = forward.first_number;
+        format!(
+            "Forward term={term} number={number} [{}]",
+            commands.join(", ")
+        )
+    } else if let Some(refusal) = header.refusal {
+        format!("Refusal term={term} number={}", refusal.first_number)
+    } else {
+        panic!("no script expects {envelope:?}")
+    }
+}
+
 /// Returns the type of a message, and the fields that matter for this type.
 fn describe_message(message: &Message) -> String {
     let term = message.term;
@@ -278,13 +300,6 @@ fn describe_message(message: &Message) -> String {
                 metadata.index, metadata.term
             )
         }
-
-        // `Envelope::message` explains why these two have types that are local in raft-rs.
-        MessageType::MsgCheckQuorum => {
-            let commands = Vec::from_iter(message.entries.iter().map(text_of)).join(", ");
-            format!("Forward term={term} number={index} [{commands}]")
-        }
-        MessageType::MsgUnreachable => format!("Refusal term={term} number={index}"),
         other => panic!("no script expects a {other:?}"),
     }
 }
@@ -292,14 +307,14 @@ fn describe_message(message: &Message) -> String {
 fn describe_entry(entry: &Entry) -> String {
     let content = match entry.get_entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => "empty".to_owned(),
-        EntryType::EntryNormal => text_of(entry),
+        EntryType::EntryNormal => text_of(&entry.data),
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => "change".to_owned(),
     };
     format!("{}@{} {content}", entry.index, entry.term)
 }
 
-fn text_of(entry: &Entry) -> String {
-    format!("{:?}", String::from_utf8_lossy(&entry.data))
+fn text_of(command: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(command))
 }
 
 #[test]

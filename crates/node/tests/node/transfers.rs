@@ -7,24 +7,21 @@ use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
 use raft::eraftpb::MessageType;
 use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::{Envelope, Result};
+use raft_rocks_testkit::envelope::Chunk;
 
 use crate::common::logging::warnings;
 use crate::common::{flip_bit, snapshot_files};
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::link::{LINK_KINDS, LinkKind};
-use crate::harness::network::{Links, is_chunk};
-use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::network::Links;
+use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, Load, Node, assert_refused};
 use crate::heap::peak_bytes;
 
 const STATE_BYTES: u64 = 5 * MIB;
 const CHUNK_BYTES: u64 = 256 * KIB;
 const LEARNER: u64 = 4;
-
-// The positions of fields of 8 bytes in an encoded step of a transfer.
-const INDEX_FIELD: usize = 32;
-const SIZE_FIELD: usize = 48;
-const OFFSET_FIELD: usize = 60;
 
 /// Returns the default options, with a state of [`STATE_BYTES`] from the first command on.
 fn setup(place: Place) -> Setup {
@@ -79,18 +76,24 @@ fn intercept(cluster: &mut Cluster, filter: fn(&Envelope) -> bool) -> Envelope {
     found.unwrap()
 }
 
-/// Replaces eight bytes of an encoded envelope, and corrects its checksum.
-fn altered(envelope: &Envelope, position: usize, value: u64) -> Result<Envelope> {
-    let mut bytes = envelope.to_bytes().unwrap();
-    bytes.truncate(bytes.len() - 4);
-    bytes[position..][..8].copy_from_slice(&value.to_be_bytes());
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    Envelope::from_bytes(&bytes)
+fn altered_chunk(envelope: &Envelope, change: impl FnOnce(&mut Chunk)) -> Result<Envelope> {
+    envelope.altered(|wire| change(wire.header.chunk.as_mut().unwrap()))
+}
+
+fn with_offset(chunk: &Envelope, offset: u64) -> Result<Envelope> {
+    altered_chunk(chunk, |chunk| chunk.offset = offset)
 }
 
 /// Returns a chunk with the right header and wrong data.
 fn with_wrong_data(chunk: &Envelope) -> Envelope {
-    altered(chunk, 1000, 0).unwrap()
+    altered_chunk(chunk, |chunk| chunk.data = vec![0; chunk.data.len()].into()).unwrap()
+}
+
+fn with_size(offer: &Envelope, bytes: u64) -> Result<Envelope> {
+    offer.altered(|wire| {
+        let attachment = wire.header.raft.as_mut().unwrap();
+        attachment.offer.as_mut().unwrap().snapshot.data_bytes = bytes;
+    })
 }
 
 /// Regression: a snapshot was one message, which the transport dropped.
@@ -197,7 +200,7 @@ fn leader_keeps_the_lead_while_a_transfer_is_its_only_way_to_a_majority() {
     cluster.cut_off(&[2]);
     cluster.propose(1);
     cluster.wait_seconds(1);
-    cluster.lose(|envelope| envelope.message().get_msg_type() == MessageType::MsgHeartbeat);
+    cluster.lose(|envelope| envelope.kind() == Some(MessageType::MsgHeartbeat));
     cluster.wait_seconds(10);
     cluster.lose(|_| false);
 
@@ -213,24 +216,20 @@ fn stray_chunks_and_offers_change_nothing() {
     let mut cluster = propose_learner(1, setup(Place::Memory));
     let offer = intercept(&mut cluster, Envelope::is_snapshot);
     cluster.node(LEARNER).step(offer.clone()).unwrap();
-    let first = intercept(&mut cluster, is_chunk);
+    let first = intercept(&mut cluster, Envelope::is_chunk);
     let wrong = with_wrong_data(&first);
 
     for offset in [STATE_BYTES, u64::MAX] {
-        assert_refused(
-            altered(&wrong, OFFSET_FIELD, offset),
-            InvalidInput,
-            "no node sends",
-        );
+        assert_refused(with_offset(&wrong, offset), InvalidInput, "no node sends");
     }
 
     // Only one of these chunks has the right data. Any other would fail the checksum.
     let envelopes = [
         // Of another snapshot.
-        altered(&wrong, INDEX_FIELD, 99).unwrap(),
+        altered_chunk(&wrong, |chunk| chunk.snapshot.index = 99).unwrap(),
         // Not requested.
-        altered(&wrong, OFFSET_FIELD, 1).unwrap(),
-        altered(&wrong, OFFSET_FIELD, 9 * CHUNK_BYTES).unwrap(),
+        with_offset(&wrong, 1).unwrap(),
+        with_offset(&wrong, 9 * CHUNK_BYTES).unwrap(),
         first,
         // Repeated.
         wrong,
@@ -253,15 +252,11 @@ fn stray_chunks_and_offers_change_nothing() {
 fn announced_size_reserves_no_memory() {
     let mut cluster = propose_learner(1, setup(Place::Memory));
     let offer = intercept(&mut cluster, Envelope::is_snapshot);
-    assert_refused(
-        altered(&offer, SIZE_FIELD, u64::MAX),
-        InvalidInput,
-        "no node sends",
-    );
+    assert_refused(with_size(&offer, u64::MAX), InvalidInput, "no node sends");
 
     let peak = peak_bytes(|| {
         for bytes in [64 * MIB, 1 << 56] {
-            let offer = altered(&offer, SIZE_FIELD, bytes).unwrap();
+            let offer = with_size(&offer, bytes).unwrap();
             cluster.node(LEARNER).step(offer).unwrap();
             cluster.settle();
         }
@@ -274,7 +269,7 @@ fn announced_size_reserves_no_memory() {
 #[test]
 fn transfer_with_a_wrong_checksum_begins_again() {
     let mut cluster = propose_learner(1, setup(Place::Memory));
-    let chunk = intercept(&mut cluster, is_chunk);
+    let chunk = intercept(&mut cluster, Envelope::is_chunk);
 
     cluster.node(LEARNER).step(with_wrong_data(&chunk)).unwrap();
     let lines = warnings(|| cluster.settle());
@@ -364,7 +359,7 @@ fn log_is_kept_during_a_long_restore() {
     setup.config.kept_entries = Some(0);
     let mut cluster = in_transfer(1, setup);
     intercept(&mut cluster, |envelope| {
-        envelope.message().get_msg_type() == MessageType::MsgAppendResponse
+        envelope.kind() == Some(MessageType::MsgAppendResponse)
     });
 
     cluster.cut_off(&[LEARNER]);
@@ -374,21 +369,4 @@ fn log_is_kept_during_a_long_restore() {
 
     cluster.wait_until(|cluster| cluster.count(LEARNER) == 2);
     assert_eq!(cluster.node(LEARNER).machine().restores, 1);
-}
-
-/// Both nodes take each other for plain `RawNode`s, which report no applied index.
-#[test]
-fn plain_member_gets_a_whole_snapshot_and_catches_up_by_its_log() {
-    let mut cluster = propose_learner(1, setup(Place::Memory));
-
-    for id in [1, LEARNER].repeat(15) {
-        cluster.node(id).tick();
-        for envelope in cluster.output(id) {
-            let plain = Envelope::from_plain(CLUSTER, envelope.into_plain()).unwrap();
-            cluster.node(plain.to()).step(plain).unwrap();
-        }
-    }
-
-    assert_eq!(cluster.count(LEARNER), 1);
-    assert!(cluster.follower(LEARNER).is_caught_up);
 }

@@ -9,6 +9,7 @@ use crate::common::copy_store;
 use crate::harness::counters::Place;
 use crate::harness::history::History;
 use crate::harness::setup::Setup;
+use crate::harness::wire::Inspect;
 use crate::harness::{
     Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, assert_refused, force_new_cluster,
 };
@@ -52,13 +53,7 @@ fn cluster_with_single_entries(voters: u64) -> Cluster {
 
 /// Lets the network lose all entries after `index`.
 fn lose_entries_after(cluster: &Cluster, index: u64) {
-    cluster.lose(move |envelope| {
-        envelope
-            .message()
-            .entries
-            .iter()
-            .any(|entry| entry.index > index)
-    });
+    cluster.lose(move |envelope| envelope.entries().iter().any(|entry| entry.index > index));
 }
 
 /// Only nodes 1 and 2 have 50 commands. Node 2 is wiped and joins under its old id, and node 1

@@ -14,6 +14,7 @@ use crate::harness::counters::{PLACES, Place};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MIB, Setup};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, ELECTION_TICKS, FIRST_PROPOSAL_INDEX, Load, Node, command};
 
 const SLOW_SYNC: Duration = Duration::from_millis(300);
@@ -61,7 +62,7 @@ fn reads_and_heartbeats_go_on_while_no_acknowledgement_leaves() {
         let mut cluster = Cluster::with(3, setup(place));
         set_sync_time(&mut cluster, &ALL, Duration::MAX);
         let (sender, kinds) = channel();
-        cluster.lose(move |envelope| sender.send(envelope.message().get_msg_type()).is_err());
+        cluster.lose(move |envelope| sender.send(envelope.kind().unwrap()).is_err());
 
         let write = cluster.propose(1);
         for id in ALL.repeat(3) {

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use super::network::Network;
 use super::setup::{CLUSTER, has_waker};
+use super::wire::Inspect;
 use super::{ELECTION_TICKS, TICK, disk};
 
 pub struct Group<M: StateMachine> {
@@ -147,7 +148,7 @@ impl<M: StateMachine> Group<M> {
         }
 
         for envelope in sent.extract_if(.., |envelope| self.distant.contains(&envelope.to())) {
-            self.network.send(envelope.message().from, envelope);
+            self.network.send(envelope.sender(), envelope);
         }
         for id in &self.distant {
             sent.extend(self.network.receive(*id));
@@ -155,7 +156,7 @@ impl<M: StateMachine> Group<M> {
 
         let has_sent = !sent.is_empty();
         for envelope in sent {
-            self.snapshot_bytes += envelope.message().get_snapshot().data.len() as u64;
+            self.snapshot_bytes += envelope.snapshot_bytes();
             let to = envelope.to();
             if let Some(node) = self.nodes.get_mut(&to)
                 && let Err(error) = node.step(envelope)

@@ -6,9 +6,10 @@ use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Messa
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
 use raft_rocks::{RaftMachineStorage, RaftMessage};
-use raft_rocks_node::{MembershipData, Outcome, stored_node};
+use raft_rocks_node::{Envelope, MembershipData, Outcome, stored_node};
 
 use super::counters::{Counters, RESET, RESET_FROM};
+use super::wire::Inspect;
 
 #[derive(Debug)]
 pub enum Request {
@@ -45,11 +46,10 @@ pub enum Request {
 ///    each change that it has applied, because removed nodes may be gone.
 /// 6. An outcome is true, and a read sees all entries that were committed before it began.
 /// 7. The membership data of a node is committed, and never gets older. It is at least as new as the
-///    applied entries, unless a plain `RawNode` may have dropped it.
+///    applied entries.
 /// 8. A forwarded command is committed at most once, and never if it has ended without an effect.
 ///    That holds up to the final log, because each later commit is checked too.
 pub struct History {
-    pub has_plain_nodes: bool,
     /// The committed membership data, by index.
     membership_values: BTreeMap<u64, Vec<u8>>,
     /// The index of the last membership data of each node.
@@ -95,7 +95,6 @@ impl History {
         let storage = MemStorage::new_with_conf_state(first.clone());
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         History {
-            has_plain_nodes: false,
             membership_values: [(0, Vec::new())].into(),
             membership_indexes: BTreeMap::new(),
             entries: BTreeMap::new(),
@@ -182,8 +181,10 @@ impl History {
     }
 
     /// Records the term, vote and acknowledgement in a message, and checks invariants 3 and 4.
-    pub fn on_sent(&mut self, id: u64, message: &Message, storage: &RaftMachineStorage) {
-        let term = message.term;
+    pub fn on_sent(&mut self, id: u64, envelope: &Envelope, storage: &RaftMachineStorage) {
+        let term = envelope.term();
+        let no_message = Message::default();
+        let message = envelope.message().unwrap_or(&no_message);
         let mut index = 0;
         let mut vote = |candidate| {
             let first = *self.votes.entry((id, term)).or_insert(candidate);
@@ -308,7 +309,7 @@ impl History {
             .next_back()
             .unwrap();
         assert!(
-            index >= *due || self.has_plain_nodes,
+            index >= *due,
             "node {id} lacks the membership data at {due}"
         );
     }

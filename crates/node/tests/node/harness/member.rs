@@ -71,9 +71,6 @@ pub struct Member {
     initial_members: Option<Vec<u64>>,
     shared: Rc<Shared>,
     rng: Rng,
-    /// Whether the node is the plain `RawNode` of `examples/embed_async.rs`. At a later start, a
-    /// `DurableNode` may adopt its store.
-    is_plain: bool,
     pub setup: Setup,
     pub running: Option<Running>,
     /// The applied index at which the history has last checked the node's data.
@@ -103,7 +100,6 @@ impl Member {
             initial_members: None,
             shared,
             rng: Rng::with_seed(id),
-            is_plain: false,
             setup,
             running: None,
             checked_index: None,
@@ -157,7 +153,7 @@ impl Member {
         Running::Durable(node.into(), BTreeMap::new())
     }
 
-    /// Creates the store for a random kind of node, which [`start`](Self::start) runs.
+    /// Creates the store of a node with a random machine, which [`start`](Self::start) runs.
     pub fn create(&mut self, initial_members: Option<&[u64]>, mut rng: Rng) {
         let create = || RaftMachineStorage::create(&self.dir, self.setup.options.clone()).unwrap();
 
@@ -168,27 +164,14 @@ impl Member {
         }
         let storage = create();
 
-        // A plain node sends and needs whole snapshots, which a limit of the links would drop.
-        let has_limit = self
-            .shared
-            .network
-            .borrow()
-            .links
-            .message_bytes_max
-            .is_some();
-        let has_rows = self.setup.place == Place::Rows;
-        self.is_plain = rng.u8(..4) == 0 && !has_limit && !has_rows;
-        if let Some(history) = &self.shared.history {
-            history.borrow_mut().has_plain_nodes |= self.is_plain;
-        }
-        if self.is_plain
+        if self.setup.is_plain
             && let Some(voters) = initial_members
         {
             storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
         }
         self.initial_members = initial_members.map(Vec::from);
         self.setup.can_freeze = rng.bool();
-        if !has_rows {
+        if self.setup.place != Place::Rows {
             self.setup.place = rng.choice(PLACES).unwrap();
         }
         self.probe = Some(Probe::new(storage, self.shared.history.clone()));
@@ -218,9 +201,6 @@ impl Member {
 
         self.setup.has_waker = self.rng.u8(..3) != 0;
 
-        // One in eight starts turns a plain node into a `DurableNode`.
-        self.is_plain &= self.rng.u8(..8) != 0;
-
         let mut points = self.stops_after;
         let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
         self.stops_after = points;
@@ -246,7 +226,7 @@ impl Member {
     /// Starts the node with the constructor that fits the contents of its store.
     fn start_on(&self, probe: &Rc<Probe>, config: NodeConfig) -> Result<Running> {
         let storage = probe.storage.clone();
-        if self.is_plain {
+        if self.setup.is_plain {
             let (sender, written) = channel();
             let node = embed_async::Node::start(config.raft, storage, sender)?;
             return Ok(Running::Plain(node.into(), written, [].into()));
@@ -271,7 +251,6 @@ impl Member {
     /// Stops the node, and forces the cluster of `setup` on its store. Replaces the history.
     pub fn force_new_cluster(&mut self, cluster: &str, min_index: u64) {
         self.close();
-        self.is_plain = false;
         self.setup.config.cluster = cluster.to_owned();
         let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone()).unwrap();
 
@@ -377,14 +356,11 @@ impl Member {
         let send = |envelope: Envelope| {
             probe.stop_point(0);
             if let Some(history) = &shared.history {
-                history
-                    .borrow_mut()
-                    .on_sent(self.id, envelope.message(), &probe.storage);
+                let mut history = history.borrow_mut();
+                history.on_sent(self.id, &envelope, &probe.storage);
             }
-            if !self.is_plain {
-                assert_eq!(envelope.message().from, self.id, "{envelope:?}");
-            }
-            if shared.history.is_some() && !self.is_plain {
+            assert_eq!(envelope.sender(), self.id, "{envelope:?}");
+            if shared.history.is_some() && !self.setup.is_plain {
                 shared.payload.borrow_mut().record(&envelope);
             }
             shared.network.borrow_mut().send(self.id, envelope);

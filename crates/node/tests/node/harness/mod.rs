@@ -20,6 +20,7 @@ pub mod probe;
 mod reclaiming;
 pub mod running;
 pub mod setup;
+pub mod wire;
 
 #[path = "../../../../../examples/embed_async.rs"]
 pub mod embed_async;
@@ -44,6 +45,7 @@ use reclaiming::ReclaimerWait;
 use running::Running;
 use setup::Setup;
 use tempfile::TempDir;
+use wire::Inspect;
 
 use crate::common::deadline::LoopDeadline;
 
@@ -289,7 +291,7 @@ impl Cluster {
 
     /// Lets the network lose all messages of one kind. Replaces an earlier filter.
     pub fn lose_kind(&self, kind: MessageType) {
-        self.lose(move |envelope| envelope.message().get_msg_type() == kind);
+        self.lose(move |envelope| envelope.kind() == Some(kind));
     }
 
     /// Returns the traffic to a node since the last call.

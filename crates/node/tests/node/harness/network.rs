@@ -7,6 +7,7 @@ use raft::eraftpb::MessageType;
 use raft_rocks_node::Envelope;
 
 use super::link::{Link, LinkKind};
+use super::wire::Inspect;
 
 /// The properties of all links. By default a message arrives at once.
 #[derive(Clone, Copy, Default)]
@@ -34,7 +35,7 @@ impl Links {
 pub struct Traffic {
     pub messages: u64,
     pub bytes: u64,
-    /// The number of messages that contain entries.
+    /// The number of messages that contain entries or forwarded commands.
     pub with_entries: u64,
     /// The number of whole snapshots, and of offers to send one in chunks.
     pub snapshots: u64,
@@ -69,21 +70,22 @@ pub struct Payload {
 
 impl Payload {
     pub fn record(&mut self, envelope: &Envelope) {
-        let message = envelope.message();
         let part = |name| Part {
-            to: message.to,
-            term: message.term,
+            to: envelope.to(),
+            term: envelope.term(),
             name,
-            is_chunk: is_chunk(envelope),
+            is_chunk: envelope.is_chunk(),
         };
 
-        if envelope.is_snapshot() {
-            // The text of a chunk's envelope names its snapshot and range.
+        if let Some(chunk) = envelope.chunk() {
+            let name = format!("{:?} {}+{}", chunk.snapshot, chunk.offset, chunk.data.len());
+            self.add(part(name), chunk.data.len());
+        } else if let Some(message) = envelope.message().filter(|_| envelope.is_snapshot()) {
             let snapshot = message.get_snapshot();
             let name = format!("{envelope:?} {}", snapshot.get_metadata().index);
             self.add(part(name), snapshot.data.len());
-        } else if message.get_msg_type() == MessageType::MsgAppend {
-            for entry in &message.entries {
+        } else if envelope.kind() == Some(MessageType::MsgAppend) {
+            for entry in envelope.entries() {
                 self.add(part(entry.index.to_string()), entry.data.len());
             }
         }
@@ -106,11 +108,6 @@ impl Payload {
             self.distinct_bytes += len as u64;
         }
     }
-}
-
-/// Returns whether an envelope has a part of a snapshot's data, which travels without metadata.
-pub fn is_chunk(envelope: &Envelope) -> bool {
-    envelope.is_snapshot() && envelope.message().get_snapshot().get_metadata().index == 0
 }
 
 /// Returns whether a message is lost.
@@ -144,9 +141,9 @@ impl Network {
         let traffic = self.traffic.entry(to).or_default();
         traffic.messages += 1;
         traffic.bytes += bytes;
-        traffic.with_entries += u64::from(!envelope.message().entries.is_empty());
-        traffic.snapshots += u64::from(envelope.is_snapshot() && !is_chunk(&envelope));
-        traffic.snapshot_bytes += envelope.message().get_snapshot().data.len() as u64;
+        traffic.with_entries += u64::from(!envelope.entries().is_empty() || envelope.is_forward());
+        traffic.snapshots += u64::from(envelope.is_snapshot() && !envelope.is_chunk());
+        traffic.snapshot_bytes += envelope.snapshot_bytes();
         traffic.oversized += u64::from(is_oversized);
         if is_oversized || self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
             return;
@@ -187,7 +184,7 @@ impl Network {
 
     /// Lets a message arrive again at the next delivery.
     pub fn put_back(&mut self, envelope: Envelope) {
-        self.schedule(envelope.message().from, envelope, self.now);
+        self.schedule(envelope.sender(), envelope, self.now);
     }
 
     fn schedule(&mut self, from: u64, envelope: Envelope, arrival: Duration) {

@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::Receiver;
 
-use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
+use raft::eraftpb::{ConfChange, ConfChangeType};
 use raft::{RawNode, StateRole};
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_node::{DurableNode, Envelope, ErrorKind, Outcome, RequestId, Status};
 use raft_rocks_testkit::DEADLINE;
+use raft_rocks_testkit::envelope::Forward;
 
 use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::{Request, membership_value};
 use super::probe::Probe;
 use super::setup::Setup;
+use super::wire::{Inspect, envelope_of};
 use crate::common::deadline::LoopDeadline;
 
 type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
@@ -58,7 +60,10 @@ impl Running {
                     requests.insert(request, Request::Handover { term });
                 }
             }
-            Plain(node, ..) => node.raw.transfer_leader(id),
+            Plain(node, ..) if node.raw.raft.state == StateRole::Leader => {
+                node.raw.transfer_leader(id);
+            }
+            Plain(..) => {}
         }
     }
 
@@ -131,9 +136,7 @@ impl Running {
                     .values_mut()
                     .for_each(|request| notice_entry(request, node));
             }
-            // raft-rs alone confirms reads wrongly if the network repeats messages.
-            Plain(..) if envelope.message().get_msg_type() == MessageType::MsgReadIndex => {}
-            Plain(node, ..) => drop(node.raw.step(envelope.into_plain())),
+            Plain(node, ..) => drop(node.raw.step(envelope.message().unwrap().clone())),
         }
     }
 
@@ -206,14 +209,15 @@ impl Running {
             Durable(node, requests) => {
                 let send = |envelope: Envelope| {
                     if envelope.is_forward() {
-                        notice_tags(requests, envelope.message());
+                        notice_tags(requests, &envelope.wire().header.forward.unwrap());
                     }
                     send(envelope);
                 };
                 Ok(node.handle_readies_until(send, || setup.pauses)?)
             }
             Plain(node, channel, ended) => {
-                let send = |message| send(Envelope::from_plain(&config.cluster, message).unwrap());
+                // The simulated network carries only envelopes.
+                let send = |message| send(envelope_of(message));
                 for written in ended.drain(..writes.min(ended.len())) {
                     node.on_written(written)?.into_iter().for_each(send);
                 }
@@ -239,9 +243,9 @@ impl Running {
 }
 
 /// Gives the tags in a forward to the oldest requests that lack one. A fence has no request.
-fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Message) {
-    let numbered = forward.entries.iter().zip(forward.index..);
-    let mut commands = numbered.filter(|(entry, _)| !entry.data.is_empty());
+fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Forward) {
+    let numbered = forward.commands.iter().zip(forward.first_number..);
+    let mut commands = numbered.filter(|(command, _)| !command.is_empty());
 
     for request in requests.values_mut() {
         if let Request::Forwarded {
@@ -249,7 +253,8 @@ fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Message) {
         } = request
             && let Some((_, number)) = commands.next()
         {
-            *tag = Some([&forward.context[..], &number.to_be_bytes()].concat());
+            let parts = [forward.start.high, forward.start.low, number];
+            *tag = Some(parts.map(u64::to_be_bytes).concat());
         }
     }
 }

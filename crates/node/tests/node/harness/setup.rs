@@ -39,6 +39,8 @@ pub struct Setup {
     pub has_waker: bool,
     /// Whether the nodes pause after each command.
     pub pauses: bool,
+    /// Whether all nodes of a random run are the plain `RawNode` of `examples/embed_async.rs`.
+    pub is_plain: bool,
 }
 
 impl Setup {
@@ -51,6 +53,7 @@ impl Setup {
             can_freeze: false,
             has_waker: has_waker(),
             pauses: false,
+            is_plain: false,
         }
     }
 
@@ -82,6 +85,7 @@ impl Setup {
             can_freeze: false,
             has_waker: has_waker(),
             pauses: false,
+            is_plain: false,
         }
     }
 }

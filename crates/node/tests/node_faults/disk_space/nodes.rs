@@ -3,7 +3,7 @@
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
 use raft_rocks::{BulkWrite, StoreOptions};
 use raft_rocks_node::ErrorKind::{Failed, StorageFull};
-use raft_rocks_node::{Error, Outcome};
+use raft_rocks_node::{Envelope, Error, Outcome};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{until_blocking, until_work_ends};
 
@@ -11,8 +11,8 @@ use crate::common::deadline::LoopDeadline;
 use crate::common::disks::{leave_free, run_rounds};
 use crate::common::logging::warnings;
 use crate::harness::counters::Place;
-use crate::harness::network::is_chunk;
 use crate::harness::setup::{KIB, MIB, Setup, is_full_size, scaled};
+use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, Load, Node, assert_refused, command};
 
 /// The term in which node 1 leads after the bootstrap. Each handover adds one.
@@ -441,7 +441,7 @@ fn job_without_space_is_postponed() {
 fn transfer_that_loses_its_space_is_repeated() {
     for free_bytes in [300 * MIB, 780 * MIB] {
         on_joining_node(2048 * MIB, |cluster, disk| {
-            cluster.lose(is_chunk);
+            cluster.lose(Envelope::is_chunk);
             cluster.wait_until(|cluster| cluster.take_traffic(2).snapshot_bytes > 0);
             leave_free(disk, scaled(free_bytes));
             cluster.lose(|_| false);

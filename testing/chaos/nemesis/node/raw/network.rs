@@ -6,6 +6,7 @@ use std::thread;
 
 use raft_rocks::raft::eraftpb::Message;
 use raft_rocks_node::{Envelope, MachineResult};
+use raft_rocks_testkit::envelope::Wire;
 
 use super::inputs::Input;
 use crate::node::guide;
@@ -50,7 +51,10 @@ impl Network {
                 drop(inputs.send(match input {
                     guide::Input::Line(line) => Input::Line(line),
                     guide::Input::Synced | guide::Input::Dead(_) => continue,
-                    guide::Input::Message(envelope) => Input::Message(envelope.into_plain().into()),
+                    guide::Input::Message(envelope) => match envelope.message() {
+                        Some(message) => Input::Message(message.clone().into()),
+                        None => continue,
+                    },
                 }));
             }
         });
@@ -67,7 +71,9 @@ impl Network {
             let node = Peer::of(message.to).node;
             if !self.unreachable.contains(&node) {
                 let link = self.links.entry(node).or_insert_with_key(guide::link);
-                drop(link.try_send(Envelope::from_plain("nemesis", message)?));
+                // The guide's transport carries only envelopes.
+                let envelope = Envelope::from_bytes(&Wire::raft("nemesis", message).encode())?;
+                drop(link.try_send(envelope));
             }
         }
         Ok(())

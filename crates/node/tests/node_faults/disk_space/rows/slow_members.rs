@@ -9,8 +9,9 @@ use super::{Map, ROW_BYTES, Service, command_for, mib, on_disks_of, on_service};
 use crate::common::disks::leave_free;
 use crate::common::logging::{lines, warnings};
 use crate::harness::ELECTION_TICKS;
-use crate::harness::network::{Links, is_chunk};
+use crate::harness::network::Links;
 use crate::harness::setup::{MBIT, MIB};
+use crate::harness::wire::Inspect;
 
 const TICKS_PER_SECOND: u64 = ELECTION_TICKS as u64;
 
@@ -121,7 +122,7 @@ fn second_learner_waits_if_two_snapshots_do_not_fit() {
 /// Regression: its snapshot stayed open, and the second learner waited without limit.
 #[test]
 fn stalled_transfer_does_not_hold_up_another() {
-    for is_lost in [Envelope::is_snapshot, is_chunk] {
+    for is_lost in [Envelope::is_snapshot, Envelope::is_chunk] {
         on_service(1, |service, _| {
             service.write(mib(250));
             settle(service.group.node(1).storage().store());
@@ -153,8 +154,7 @@ fn full_leader_keeps_the_entries_that_its_majority_needs() {
         on_service(3, |service, disk| {
             service.group.distant.push(3);
             service.group.network.loses = Some(Box::new(|envelope| {
-                let message = envelope.message();
-                !message.entries.is_empty() || envelope.is_snapshot()
+                !envelope.entries().is_empty() || envelope.is_snapshot()
             }));
             let needed_index = service.group.node(3).status().last_index + 1;
             service.write(mib(8));
