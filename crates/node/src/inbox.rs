@@ -8,15 +8,14 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 use raft_rocks::RaftMachineStorage;
 
-use super::envelope::Envelope;
-use super::envelope::content::{Attachment, Content, LeaderFacts, MembershipValue, Report, Route};
-use super::machine::StateMachine;
-use super::membership::roll_call;
-use super::replication::disputes::Verdict;
-use super::replication::reorder::skip_committed;
-use super::snapshot::receiver::OfferedSnapshot;
-use super::{DurableNode, guards};
+use crate::envelope::Envelope;
+use crate::envelope::content::{Attachment, Content, MembershipValue, Report, Route};
 use crate::error::Result;
+use crate::guards;
+use crate::machine::StateMachine;
+use crate::node::DurableNode;
+use crate::replication::reorder::skip_committed;
+use crate::snapshot::receiver::OfferedSnapshot;
 
 impl<M: StateMachine> DurableNode<M> {
     /// Handles an envelope. Then handles the appends that had arrived too early, as far as the log
@@ -27,7 +26,7 @@ impl<M: StateMachine> DurableNode<M> {
             Content::Raft(message, attachment) if attachment.offer.is_none() => {
                 self.receive_message(message, attachment, report)?;
             }
-            Content::Forward(forward) => self.receive_forward(forward, report)?,
+            Content::Forward(forward) => self.appender().receive_forward(forward, report)?,
             Content::Refusal(refusal) => self.proposer.receive_refusal(&refusal),
             step_of_transfer => self.receive_transfer(step_of_transfer, report)?,
         }
@@ -74,41 +73,23 @@ impl<M: StateMachine> DurableNode<M> {
             _ => None,
         };
 
-        if let Some(snapshot) = snapshot
-            && self.check_history(&snapshot.message, None)?
+        let Some(snapshot) = snapshot else {
+            return Ok(());
+        };
+
+        let verdict = self.disputes.judge(raft, &snapshot.message, None);
+        if self
+            .membership
+            .check_history(raft, &mut self.followers, &snapshot.message, verdict)?
         {
             self.step_raft(snapshot.message, snapshot.membership_data, report);
         }
         Ok(())
     }
 
-    /// Returns whether a message agrees with this node's history, so that raft-rs may get it.
-    ///
-    /// Fails if the message proves that this node has lost acknowledged entries, or that a working
-    /// majority has another history. The store records either, and refuses each restart.
-    fn check_history(&mut self, message: &Message, facts: Option<LeaderFacts>) -> Result<bool> {
-        let raft = &mut self.raw.raft;
-        match self.disputes.judge(raft, message, facts) {
-            Verdict::Accept if guards::proves_lost_entries(raft, message) => {
-                self.identity.lost_index = Some(message.commit);
-            }
-            Verdict::Accept => return Ok(true),
-            Verdict::Ignore => {
-                self.followers.update_role(raft);
-                return Ok(false);
-            }
-            Verdict::Stop { evidence } => self.identity.divergence = Some(evidence),
-        }
-
-        // With either finding, the check fails with the error that stops the node.
-        self.identity.record_finding(raft.store());
-        let last_index = raft.store().log_range().end - 1;
-        self.identity.check_history(last_index).map(|()| false)
-    }
-
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
     ///
-    /// Fails as `check_history`, or if the check of the disk space fails for another reason than a
+    /// Fails as `Membership::check_history`, or if the check of the disk space fails for another reason than a
     /// full disk.
     fn receive_message(
         &mut self,
@@ -122,11 +103,15 @@ impl<M: StateMachine> DurableNode<M> {
         self.comparison
             .receive(&self.raw.raft, message.from, &attachment, digests, metrics);
 
-        if !self.check_history(&message, attachment.leader)? {
+        let raft = &mut self.raw.raft;
+        let verdict = self.disputes.judge(raft, &message, attachment.leader);
+        if !self
+            .membership
+            .check_history(raft, &mut self.followers, &message, verdict)?
+        {
             return Ok(());
         }
 
-        let raft = &self.raw.raft;
         if !self.space.admit_message(raft, &mut self.state, &message)? {
             return Ok(());
         }
@@ -134,7 +119,7 @@ impl<M: StateMachine> DurableNode<M> {
         let is_leader = raft.state == StateRole::Leader;
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !self.election.may_vote(raft, &message) =>
+                if !self.membership.election.may_vote(raft, &message) =>
             {
                 return Ok(());
             }
@@ -147,7 +132,7 @@ impl<M: StateMachine> DurableNode<M> {
             MessageType::MsgTimeoutNow => {
                 // The leader asks this node to campaign, which has to wait until its log is written
                 // and applied.
-                self.election.accept_handover(message);
+                self.membership.election.accept_handover(message);
                 return Ok(());
             }
 
@@ -183,15 +168,17 @@ impl<M: StateMachine> DurableNode<M> {
         sender_report: Report,
     ) {
         if let Some(value) = membership_data {
-            self.membership_data.receive(value);
+            self.membership.data.receive(value);
         }
-        if let Some(roll_call) = &mut self.roll_call {
-            roll_call.receive(&message);
-        }
+        self.membership.note_answer(&message);
 
         self.followers.step(&mut self.raw, message, sender_report);
-        self.election.first_catch_up.update(&self.raw.raft);
-        roll_call::end_if_decided(&mut self.roll_call, &mut self.raw, &mut self.requests);
+        self.membership
+            .election
+            .first_catch_up
+            .update(&self.raw.raft);
+        self.membership
+            .end_decided_roll_call(&mut self.raw, &mut self.requests);
     }
 }
 

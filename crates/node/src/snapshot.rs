@@ -5,6 +5,7 @@
 //!
 //! - [`streams`] connects a machine to the snapshot that it writes or restores.
 //! - [`job`] writes a frozen state on another thread.
+//! - [`demand`] notes who needs a new snapshot.
 //! - [`sender`] and [`receiver`] are the leader's and the follower's side of a transfer.
 //!
 //! # Transfer
@@ -22,6 +23,7 @@
 //!
 //! A snapshot that fits in one chunk is sent *whole*, as an ordinary `MsgSnapshot` with data.
 
+pub(crate) mod demand;
 pub(crate) mod job;
 pub(crate) mod receiver;
 pub(crate) mod sender;

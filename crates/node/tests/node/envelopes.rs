@@ -41,7 +41,8 @@ fn seed(name: &str) -> Vec<u8> {
 fn encoding_is_stable() {
     let hex = String::from_iter(encoded().iter().map(|byte| format!("{byte:02x}")));
 
-    expect!["030f0a090940fc7d8d91f7c99e18022a000803100118022002280230023a0710021803220178a533fc3a"].assert_eq(&hex);
+    expect!["030f0a090940fc7d8d91f7c99e18022a000803100118022002280230023a0710021803220178a533fc3a"]
+        .assert_eq(&hex);
     let decoded = Envelope::from_bytes(&encoded()).unwrap();
     assert_eq!(decoded.message(), Some(&append()));
 }
