@@ -681,3 +681,25 @@ fn only_the_chosen_handle_and_its_clones_send_references() {
     follower.apply_snapshot(&inline).unwrap();
     assert_eq!(read_data(&follower), b"state");
 }
+
+/// Regression: the few bytes of the reference replaced the only copy of the state.
+#[test]
+fn reference_is_refused_as_the_data_of_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::create(&dir, unsynced()).unwrap();
+    let storage = store.group(1).unwrap().with_snapshot_references();
+    storage.bootstrap(([1], []), b"state").unwrap();
+    let reference = storage.snapshot(0, 1).unwrap().data;
+
+    let created = storage.create_snapshot(1, &conf_state(&[1]), &reference);
+    assert_refused(created, ErrorKind::InvalidInput, "pass the state itself");
+    let bootstrapped = store.group(2).unwrap().bootstrap(([1], []), &reference);
+    assert_refused(
+        bootstrapped,
+        ErrorKind::InvalidInput,
+        "pass the state itself",
+    );
+
+    let stored = storage.open_snapshot().unwrap().unwrap();
+    assert_eq!(std::io::read_to_string(stored).unwrap(), "state");
+}

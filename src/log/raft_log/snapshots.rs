@@ -5,10 +5,10 @@ use std::sync::Arc;
 use raft::eraftpb::SnapshotMetadata;
 
 use super::{RaftLog, events};
-use crate::error::Result;
-use crate::files::snapshot::SnapshotId;
+use crate::error::{Error, Result};
 use crate::files::snapshot::reader::{SnapshotReader, read_all};
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
+use crate::files::snapshot::{SnapshotId, SnapshotReference};
 use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::IncomingSnapshot;
 use crate::rocks::space::rule::BulkWrite;
@@ -44,6 +44,13 @@ impl RaftLog {
         metadata: &SnapshotMetadata,
         data: &[u8],
     ) -> Result<IncomingSnapshot> {
+        // A reference must never replace the data that it names.
+        if SnapshotReference::decode(data).is_some() {
+            let reason = "it is a reference to a snapshot; pass the state itself, or write it with \
+                          stage_snapshot if it has this form";
+            return Err(Error::invalid("data", reason));
+        }
+
         if data.len() <= self.snapshot_inline_bytes_max {
             return Ok(IncomingSnapshot::inline(metadata, data));
         }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
-use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks::{RaftMachineStorage, RaftStore, SnapshotReference};
 use raft_rocks_node::ErrorKind::{Corruption, Failed, InvalidInput};
 use raft_rocks_node::{
     Context, DataLocation, DurableNode, MachineResult, MachineTester, NodeConfig, Outcome,
@@ -15,6 +15,7 @@ use raft_rocks_node::{
 use crate::common::deadline::LoopDeadline;
 use crate::common::{snapshot_files, unsynced};
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
+use crate::harness::group::Group;
 use crate::harness::setup::{MIB, Setup, scaled};
 use crate::harness::{Cluster, Node, assert_refused, force_new_cluster};
 use crate::heap::peak_bytes;
@@ -297,4 +298,43 @@ fn error_of_the_machine_keeps_its_type_and_each_cause_is_reported_once() {
     for cause in ["the ledger is unreadable", "bad sector"] {
         assert_eq!(report.matches(cause).count(), 1, "{report}");
     }
+}
+
+/// A machine whose snapshot is its last command.
+struct Register(Vec<u8>);
+
+impl StateMachine for Register {
+    type Output = ();
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<()> {
+        self.0 = command.to_vec();
+        Ok(())
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(&self.0)?)
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        self.0.clear();
+        snapshot.read_to_end(&mut self.0)?;
+        Ok(())
+    }
+}
+
+/// Regression: with such a state, no node could join, and no cluster could be forced.
+#[test]
+fn state_may_have_the_form_of_a_snapshot_reference() {
+    let state = SnapshotReference::default().to_bytes();
+    let mut group = Group::new(&[]);
+    group.distant.push(2);
+    group.bootstrap(1, || Register(state.clone()));
+
+    group.join(2, Register(Vec::new()));
+    assert_eq!(group.node(2).machine().0, state);
+
+    let (storage, mut config) = group.open(1);
+    config.cluster = "forced".to_owned();
+    let forced = DurableNode::force_new_cluster(storage, config, Register(Vec::new()), 100);
+    assert_eq!(forced.unwrap().machine().0, state);
 }
