@@ -81,6 +81,20 @@ fn invalid_skips_change_nothing() {
     assert_eq!(storage.log_range(), 1..9);
 }
 
+/// Regression: the skip deleted a snapshot that `discard_snapshot` had refused to delete.
+#[test]
+fn skip_to_the_stored_snapshot_is_refused() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    storage.bootstrap(([1], []), b"state").unwrap();
+    let stored = storage.snapshot_metadata().unwrap();
+
+    let skipped = storage.batch().skip_to(&stored).write();
+
+    assert_refused(skipped, InvalidInput, "discard_snapshot");
+    assert_eq!(storage.snapshot_metadata(), Some(stored));
+}
+
 #[test]
 fn redundant_snapshot_is_discarded_at_the_applied_index() {
     let dir = scratch().unwrap();
@@ -110,9 +124,14 @@ fn snapshots_of_other_and_later_groups_are_not_redundant() {
         assert_refused(group.discard_snapshot(1), InvalidInput, "only copy");
     };
 
-    store.group(1).unwrap().set_snapshots_redundant(true);
+    let former = store.group(1).unwrap();
+    former.set_snapshots_redundant(true);
     assert_keeps_snapshot(2);
 
     store.destroy_group(1).unwrap();
     assert_keeps_snapshot(1);
+
+    let successor = store.group(1).unwrap();
+    former.set_snapshots_redundant(true);
+    assert_refused(successor.discard_snapshot(1), InvalidInput, "only copy");
 }
