@@ -16,7 +16,15 @@ use crate::guards;
 /// The most data in a transfer: more than any disk has, but so little that no sum overflows.
 const TRANSFER_BYTES_MAX: u64 = 1 << 56;
 
+/// The highest term. No group reaches it, and raft-rs would overflow at the end of the range.
+const TERM_MAX: u64 = 1 << 62;
+
 pub(super) fn check_content(content: &Content) -> Result<()> {
+    let route = content.route();
+    if route.term > TERM_MAX {
+        return Err(malformed("no node sends such a term"));
+    }
+
     let (is_valid, subject) = match content {
         Content::Raft(message, attachment) => return check_raft(message, attachment),
         Content::ChunkRequest(request) => (
@@ -28,7 +36,6 @@ pub(super) fn check_content(content: &Content) -> Result<()> {
         Content::Refusal(refusal) => (refusal.first_number <= refusal.last_number, "refusal"),
     };
 
-    let route = content.route();
     if is_valid && route.from != INVALID_ID && route.term > 0 {
         return Ok(());
     }

@@ -105,10 +105,12 @@ fn former_and_later_versions_are_refused() {
 
 #[test]
 fn message_that_no_node_sends_is_refused() {
-    let faults: [fn(&mut Message); 7] = [
+    let faults: [fn(&mut Message); 8] = [
         // Node ids and terms begin at 1.
         |message| message.from = 0,
         |message| message.term = 0,
+        // No group has had so many elections.
+        |message| message.term = (1 << 62) + 1,
         // The entry has a later term than its sender.
         |message| message.entries[0].term = 3,
         // These types never leave a node.

@@ -136,8 +136,14 @@ fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
         message.set_msg_type(MessageType::MsgSnapshot);
         message.from = 1;
         message.to = 3;
+        message.set_snapshot(snapshot(99, 1, &[1, 2, 3], data));
+
+        // The node does not look at the snapshot of an earlier term.
+        message.term = 1;
+        group.node(3).step(envelope_of(message.clone())).unwrap();
+
         message.term = 2;
-        message.set_snapshot(snapshot(99, 2, &[1, 2, 3], data));
+        message.mut_snapshot().mut_metadata().term = 2;
 
         let envelope = envelope_of(message);
         assert_refused(group.node(3).step(envelope), Failed, advice);
