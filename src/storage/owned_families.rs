@@ -196,7 +196,7 @@ impl OwnedFamilies {
     /// reading its rows. Returns an estimate of the bytes that they will take in SST files.
     ///
     /// Call it before you pass a received snapshot to raft-rs, which cannot refuse it later.
-    /// `export` must contain nothing else, and be at its start.
+    /// `export` must contain nothing else, and be at its start. Rewind it before an import.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the data is no export, is one of a later version, or has rows
