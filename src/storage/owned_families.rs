@@ -277,7 +277,8 @@ impl OwnedFamilies {
 
     /// Compacts the families to free their disk space, unless the disk has plenty for the new rows.
     fn free_deleted_rows(&self) -> Result<()> {
-        /// Imported rows take less than this multiple of their export's size, even if they are tiny.
+        /// Imported rows take less than this multiple of their export's size, even if they are
+        /// tiny.
         const PLENTY_FACTOR: u64 = 16;
 
         // The store doubles the size of a write of entries, for the WAL and an SST file, so ask it

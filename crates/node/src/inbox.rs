@@ -89,8 +89,8 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
     ///
-    /// Fails as `Membership::check_history`, or if the check of the disk space fails for another reason than a
-    /// full disk.
+    /// Fails as `Membership::check_history`, or if the check of the disk space fails for another
+    /// reason than a full disk.
     fn receive_message(
         &mut self,
         mut message: Message,

@@ -21,7 +21,8 @@
 //! The follower knows what it lacks, so it retries the requests. The leader retries only its offer,
 //! which restarts a transfer that the follower has given up or forgotten.
 //!
-//! A snapshot that fits in one chunk is sent *whole*, as an ordinary `MsgSnapshot` with data.
+//! A snapshot that fits in one chunk is sent *whole*, as an ordinary `MsgSnapshot` with data. The
+//! exception is data that the store would take for a reference, which always travels in chunks.
 
 pub(crate) mod demand;
 pub(crate) mod job;

@@ -75,7 +75,8 @@ impl<M: StateMachine> Appender<'_, M> {
         Ok(())
     }
 
-    /// Appends a command or a fence of `proposer`, unless that node would not see its entry in time.
+    /// Appends a command or a fence of `proposer`, unless that node would not see its entry in
+    /// time.
     fn append_forwarded(
         &mut self,
         proposer: u64,
@@ -103,7 +104,8 @@ impl<M: StateMachine> Appender<'_, M> {
         Ok(command)
     }
 
-    /// Appends an entry to this leader's log, unless the group lacks the disk space or the capacity.
+    /// Appends an entry to this leader's log, unless the group lacks the disk space or the
+    /// capacity.
     fn append(&mut self, data: Vec<u8>, tag: Option<Tag>) -> Result<()> {
         let raft = &self.raw.raft;
         self.followers.check_space(raft)?;

@@ -42,7 +42,8 @@ enum Kind {
 }
 
 impl Header {
-    /// Returns the header of an envelope. It shares the bytes of commands and chunks with `content`.
+    /// Returns the header of an envelope. It shares the bytes of commands and chunks with
+    /// `content`.
     pub(super) fn new(cluster: ClusterId, report: Report, content: &Content) -> Self {
         let kind = match content {
             Content::Raft(_, attachment) => Kind::Raft(attachment.clone()),
