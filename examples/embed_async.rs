@@ -4,18 +4,16 @@
 //! `cargo run --example embed_async` starts a group of one twice. The random test in
 //! `crates/node/tests/node/random.rs` runs the same node in larger groups with faults.
 
-mod catch_up;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 
-use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message};
-use raft_rocks::raft::{Config, INVALID_ID, RawNode, StateRole};
-use raft_rocks::{RaftMachineStorage, RaftMessage, SnapshotRequest, StoreOptions};
-
-use self::catch_up::CatchUps;
+use raft_rocks::raft::eraftpb::{ConfState, Entry, EntryType, Message};
+use raft_rocks::raft::{Config, RawNode, StateRole};
+use raft_rocks::{
+    CatchUps, RaftMachineStorage, SnapshotRequest, StoreOptions, apply_conf_change, raft_config,
+};
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -50,35 +48,31 @@ impl Node {
     ///
     /// Use a new channel for each start, so that the node gets no results of an earlier start.
     pub fn start(
-        mut config: Config,
+        config: &Config,
         storage: RaftMachineStorage,
         completions: Sender<Written>,
     ) -> Result<Node> {
-        // Data in memory continues from the snapshot, and raft-rs returns the later entries again.
-        config.applied = storage.snapshot_metadata().map_or(0, |stored| stored.index);
-        // With these two options, a removed node cannot disturb the group.
-        config.pre_vote = true;
-        config.check_quorum = true;
-
         // The store asks for a snapshot if a follower needs a newer one, as each new node does.
         let needs_snapshot = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&needs_snapshot);
         let producer = move |_: SnapshotRequest| flag.store(true, Ordering::Relaxed);
         storage.set_snapshot_producer(Some(Arc::new(producer)));
 
+        // Data in memory continues from the snapshot, and raft-rs returns the later entries again.
+        let (counters, index) = restore(&storage)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut node = Node {
-            raw: RawNode::new(&config, storage, &logger)?,
-            counters: BTreeMap::new(),
+        let raw = storage.start_node(config, index, &logger)?;
+
+        Ok(Node {
+            members: raw.store().conf_state(),
+            raw,
+            counters,
             pending_writes: 0,
             durable_term: 0,
-            members: ConfState::default(),
             needs_snapshot,
             catch_ups: CatchUps::default(),
             completions,
-        };
-        node.restore()?;
-        Ok(node)
+        })
     }
 
     /// Advances the clock. Only a leader ticks while writes are pending: on another node the tick
@@ -126,7 +120,8 @@ impl Node {
         let has_snapshot = !ready.snapshot().is_empty();
         if has_snapshot {
             self.raw.store().wait_until_durable()?;
-            self.restore()?;
+            (self.counters, _) = restore(self.raw.store())?;
+            self.members = self.raw.store().conf_state();
         }
 
         // Advance before applying. raft-rs must get no input while a Ready is outstanding, and
@@ -158,69 +153,44 @@ impl Node {
     pub fn snapshot_and_compact(&mut self, kept_entries: u64) -> Result<()> {
         let storage = self.raw.store();
         let applied = self.raw.raft.raft_log.applied;
-        let first_kept = self.catch_ups.first_kept(&self.raw, kept_entries);
-        let is_log_long = first_kept > storage.log_range().start + kept_entries;
+        let due_compaction = self.catch_ups.due_compaction(&self.raw, kept_entries);
 
-        if self.needs_snapshot.swap(false, Ordering::Relaxed) || is_log_long {
-            storage.create_snapshot(
-                applied,
-                &self.members,
-                &serde_json::to_vec(&self.counters)?,
-            )?;
+        if self.needs_snapshot.swap(false, Ordering::Relaxed) || due_compaction.is_some() {
+            let data = serde_json::to_vec(&self.counters)?;
+            storage.create_snapshot(applied, &self.members, &data)?;
         }
 
-        if is_log_long {
+        if let Some(first_kept) = due_compaction {
             storage.compact(first_kept)?;
         }
         Ok(())
     }
 
-    /// Loads the stored members, and the counters of the stored snapshot if there is one.
-    fn restore(&mut self) -> Result<()> {
-        self.members = self.raw.store().conf_state();
-        if let Some(snapshot) = self.raw.store().open_snapshot()? {
-            self.counters = serde_json::from_str(&std::io::read_to_string(snapshot)?)?;
-        } else if self.raw.store().applied_index() > 0 {
-            return Err("the snapshot is lost; replace this node".into());
-        }
-        Ok(())
-    }
-
     fn apply(&mut self, entry: &Entry) -> Result<()> {
-        let raw = &mut self.raw;
-        let data = &entry.data;
-        let change_result = match entry.get_entry_type() {
+        match entry.get_entry_type() {
             // A new leader starts its term with an empty entry.
-            EntryType::EntryNormal if data.is_empty() => return Ok(()),
+            EntryType::EntryNormal if entry.data.is_empty() => {}
             EntryType::EntryNormal => {
-                let name = String::from_utf8_lossy(data).into_owned();
+                let name = String::from_utf8_lossy(&entry.data).into_owned();
                 *self.counters.entry(name).or_default() += 1;
-                return Ok(());
             }
-            EntryType::EntryConfChange => raw.apply_conf_change(&ConfChange::from_bytes(data)?),
-            EntryType::EntryConfChangeV2 => raw.apply_conf_change(&ConfChangeV2::from_bytes(data)?),
-        };
-
-        // Skip a change that raft-rs refuses, such as the removal of the last voter. Every node
-        // refuses the same changes.
-        if let Ok(members) = change_result {
-            self.members = members;
-
-            // Sync the commit of the change. Otherwise the node could restart with the former
-            // members, whose majority may be gone.
-            raw.store()
-                .batch()
-                .set_commit(entry.index)
-                .must_sync()
-                .write()?;
-        }
-
-        // raft-rs 0.7 leaves it to the application to end the term of a removed or demoted leader.
-        if raw.raft.state != StateRole::Follower && !raw.raft.promotable() {
-            raw.raft.become_follower(raw.raft.term, INVALID_ID);
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                self.members = apply_conf_change(&mut self.raw, entry)?;
+            }
         }
         Ok(())
     }
+}
+
+/// Returns the counters in the stored snapshot, and its index. A joining node has none at first.
+fn restore(storage: &RaftMachineStorage) -> Result<(BTreeMap<String, u64>, u64)> {
+    let Some(snapshot) = storage.open_snapshot()? else {
+        return Ok((BTreeMap::new(), 0));
+    };
+
+    let index = snapshot.index();
+    let counters = serde_json::from_str(&std::io::read_to_string(snapshot)?)?;
+    Ok((counters, index))
 }
 
 fn main() -> Result<()> {
@@ -230,7 +200,7 @@ fn main() -> Result<()> {
     for start in 1..=2 {
         let storage = RaftMachineStorage::open(&dir, StoreOptions::default())?;
         let (sender, completions) = channel();
-        let mut node = Node::start(Config::new(1), storage, sender)?;
+        let mut node = Node::start(&raft_config(1), storage, sender)?;
         while node.raw.raft.state != StateRole::Leader {
             node.tick();
         }

@@ -2,36 +2,50 @@
 //! walks through it, and the comments name the obligations from the crate's first page.
 //!
 //! `cargo run --example embed_storage` replicates a text on three nodes, compacts their logs, adds
-//! a fourth node, and restarts them all. [`Node`] and the module [`catch_up`] are the parts to
-//! copy. [`Cluster`] stands in for your transport and timer.
-
-mod catch_up;
+//! a fourth node, and restarts them all. [`Node`] is the part to follow. [`Cluster`] stands in for
+//! your transport and timer.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 #[cfg(test)]
 use raft_rocks::raft::eraftpb::MessageType;
-use raft_rocks::raft::eraftpb::{
-    ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, Message,
-};
-use raft_rocks::raft::{Config, INVALID_ID, RawNode, StateRole};
-use raft_rocks::{RaftMachineStorage, RaftMessage, StoreOptions};
+use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message};
+use raft_rocks::raft::{RawNode, StateRole};
+use raft_rocks::{CatchUps, RaftMachineStorage, StoreOptions, apply_conf_change, raft_config};
 use tempfile::TempDir;
-
-use self::catch_up::CatchUps;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The applied entries that a compaction keeps for slow followers. A real node keeps thousands.
 const KEPT_ENTRIES: u64 = 5;
 
+/// The state machine, in memory. Each command is appended to the text.
+#[derive(Default)]
+struct State {
+    text: Vec<u8>,
+    /// The last entry that the text contains.
+    index: u64,
+}
+
+impl State {
+    /// Returns the state in the stored snapshot. A joining node has none at first.
+    fn restore(storage: &RaftMachineStorage) -> Result<State> {
+        let mut state = State::default();
+        if let Some(mut snapshot) = storage.open_snapshot()? {
+            snapshot.read_to_end(&mut state.text)?;
+            state.index = snapshot.index();
+        }
+        Ok(state)
+    }
+}
+
 /// One member of a group. After an error, drop it and start it again (obligation 2, errors).
 pub(crate) struct Node {
     pub raw: RawNode<RaftMachineStorage>,
-    /// The state machine, in memory. Each command is appended to it.
-    text: Vec<u8>,
+    state: State,
     catch_ups: CatchUps,
 }
 
@@ -50,30 +64,20 @@ impl Node {
     }
 
     pub fn start(id: u64, dir: &Path) -> Result<Node> {
-        // Obligation 7, identity: `open` refuses a lost directory, because its vote is lost too.
+        // Obligation 6, identity: `open` refuses a lost directory, because its vote is lost too.
         let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
 
-        let config = Config {
-            // Obligation 5, applied index: a state in memory continues from its last snapshot,
-            // which has recorded this index.
-            applied: storage.applied_index(),
-            // Without these two, a removed node could keep forcing elections.
-            pre_vote: true,
-            check_quorum: true,
-            // By default, raft-rs sends one entry per message.
-            max_size_per_msg: 1 << 20,
-            ..Config::new(id)
-        };
+        // Obligation 4, applied index: the node continues where the restored state ends.
+        let state = State::restore(&storage)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, storage, &logger)?;
+        let raw = storage.start_node(&raft_config(id), state.index, &logger)?;
 
-        let mut node = Node {
+        let catch_ups = CatchUps::default();
+        Ok(Node {
             raw,
-            text: Vec::new(),
-            catch_ups: CatchUps::default(),
-        };
-        node.restore()?;
-        Ok(node)
+            state,
+            catch_ups,
+        })
     }
 
     /// Advances the clock. Call it at a fixed interval, say every 50 ms.
@@ -87,12 +91,12 @@ impl Node {
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
 
-            // Obligation 3, commit: one atomic write has the snapshot, entries and hard state.
+            // One atomic write has the snapshot, the entries and the hard state.
             self.raw.store().write_ready(&ready)?;
 
-            // Obligation 6, snapshots: the leader's state replaces ours before later entries apply.
+            // Obligation 5, snapshots: the leader's state replaces ours before later entries apply.
             if !ready.snapshot().is_empty() {
-                self.restore()?;
+                self.state = State::restore(self.raw.store())?;
             }
 
             // Obligation 1, order: the node advances and sends only after the write.
@@ -116,67 +120,46 @@ impl Node {
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<()> {
-        let data = &entry.data;
+        self.state.index = entry.index;
         match entry.get_entry_type() {
             // A new leader starts its term with an empty entry, which is no command.
-            EntryType::EntryNormal if data.is_empty() => {}
-            EntryType::EntryNormal => self.text.extend_from_slice(data),
-            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => self.reconfigure(entry)?,
+            EntryType::EntryNormal if entry.data.is_empty() => {}
+            EntryType::EntryNormal => self.state.text.extend_from_slice(&entry.data),
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                // Obligation 3, configurations: the snapshot records the new members with their
+                // index. It is also the first one that an added node accepts.
+                apply_conf_change(&mut self.raw, entry)?;
+                self.create_snapshot()?;
+            }
         }
         Ok(())
     }
 
-    fn reconfigure(&mut self, entry: &Entry) -> Result<()> {
-        let data = &entry.data;
-        let change_result = if entry.get_entry_type() == EntryType::EntryConfChange {
-            self.raw.apply_conf_change(&ConfChange::from_bytes(data)?)
-        } else {
-            self.raw.apply_conf_change(&ConfChangeV2::from_bytes(data)?)
-        };
-
-        // Skip a change that raft-rs refuses, such as the removal of the last voter. Every node
-        // refuses the same changes.
-        if change_result.is_err() {
-            return Ok(());
+    /// Proposes a configuration change on the leader. It is made once its entry is applied.
+    fn propose_change(&mut self, change_type: ConfChangeType, id: u64) -> Result<()> {
+        // raft-rs would return `Ok`, and yet replace the change by an empty entry.
+        if self.raw.raft.has_pending_conf() {
+            return Err("another change may be pending; retry later".into());
         }
 
-        // Step down if this node has lost its vote. raft-rs 0.7 would let a removed leader go on.
-        let raft = &mut self.raw.raft;
-        if raft.state != StateRole::Follower && !raft.promotable() {
-            raft.become_follower(raft.term, INVALID_ID);
-        }
-
-        // Obligations 3, 4 and 6: the snapshot syncs the commit of the change, records the members
-        // with their index, and can be sent to an added node.
-        self.create_snapshot(entry.index)
+        let mut change = ConfChange::default();
+        change.set_change_type(change_type);
+        change.node_id = id;
+        Ok(self.raw.propose_conf_change(vec![], change)?)
     }
 
-    /// Stores the current state, whose last entry is `index`.
-    fn create_snapshot(&self, index: u64) -> Result<()> {
+    /// Stores the state together with the members that raft-rs has now.
+    fn create_snapshot(&self) -> Result<()> {
         let members = self.raw.raft.prs().conf().to_conf_state();
         let storage = self.raw.store();
-        Ok(storage.create_snapshot(index, &members, &self.text)?)
-    }
-
-    /// Replaces the state with that of the stored snapshot. A joining node has none at first.
-    fn restore(&mut self) -> Result<()> {
-        self.text.clear();
-        if let Some(mut snapshot) = self.raw.store().open_snapshot()? {
-            std::io::copy(&mut snapshot, &mut self.text)?;
-        } else if self.raw.store().applied_index() > 0 {
-            return Err("the snapshot is lost; replace this node".into());
-        }
-        Ok(())
+        Ok(storage.create_snapshot(self.state.index, &members, &self.state.text)?)
     }
 
     fn compact(&mut self) -> Result<()> {
-        let storage = self.raw.store();
-        let first_kept = self.catch_ups.first_kept(&self.raw, KEPT_ENTRIES);
-        if first_kept > storage.log_range().start + KEPT_ENTRIES {
-            // Obligation 6, snapshots: store a snapshot first, because restarts and slow followers
-            // need it in place of the deleted entries.
-            self.create_snapshot(self.raw.raft.raft_log.applied)?;
-            storage.compact(first_kept)?;
+        if let Some(first_kept) = self.catch_ups.due_compaction(&self.raw, KEPT_ENTRIES) {
+            // Restarts and slow followers need the snapshot in place of the deleted entries.
+            self.create_snapshot()?;
+            self.raw.store().compact(first_kept)?;
         }
         Ok(())
     }
@@ -247,15 +230,15 @@ impl Cluster {
     }
 
     /// Waits for a leader whose term has begun on all running nodes.
-    fn leader(&mut self) -> Result<&mut RawNode<RaftMachineStorage>> {
+    fn leader(&mut self) -> Result<&mut Node> {
         let running: Vec<u64> = self.nodes.keys().copied().collect();
         self.run_until_all(|node| {
             let raft = &node.raw.raft;
             running.contains(&raft.leader_id) && raft.commit_to_current_term()
         })?;
 
-        let mut nodes = self.nodes.values_mut().map(|(node, _)| &mut node.raw);
-        let leader = nodes.find(|raw| raw.raft.state == StateRole::Leader);
+        let mut nodes = self.nodes.values_mut().map(|(node, _)| node);
+        let leader = nodes.find(|node| node.raw.raft.state == StateRole::Leader);
         Ok(leader.ok_or("no node leads")?)
     }
 
@@ -263,21 +246,18 @@ impl Cluster {
     fn write(&mut self, words: &str) -> Result<()> {
         let leader = self.leader()?;
         for byte in words.bytes() {
-            leader.propose(vec![], vec![byte])?;
+            leader.raw.propose(vec![], vec![byte])?;
         }
-        self.run_until_all(|node| node.text.ends_with(words.as_bytes()))
+        self.run_until_all(|node| node.state.text.ends_with(words.as_bytes()))
     }
 
     /// Proposes a configuration change, and waits until all running nodes have applied it.
     fn change_members(&mut self, change_type: ConfChangeType, id: u64) -> Result<()> {
-        let mut change = ConfChange::default();
-        change.set_change_type(change_type);
-        change.node_id = id;
-
         let leader = self.leader()?;
-        leader.propose_conf_change(vec![], change)?;
-        let index = leader.raft.raft_log.last_index();
-        self.run_until_all(|node| node.raw.raft.raft_log.applied >= index)
+        leader.propose_change(change_type, id)?;
+
+        let index = leader.raw.raft.raft_log.last_index();
+        self.run_until_all(|node| node.state.index >= index)
     }
 
     /// Waits until all running nodes have exactly this text and these voters, and prints them.
@@ -285,7 +265,7 @@ impl Cluster {
         self.run_until_all(|node| {
             let mut stored_voters = node.raw.store().conf_state().voters;
             stored_voters.sort_unstable();
-            node.text == text.as_bytes() && stored_voters == voters
+            node.state.text == text.as_bytes() && stored_voters == voters
         })?;
 
         for (id, (node, _)) in &self.nodes {
@@ -365,10 +345,31 @@ fn follower_catches_up_after_a_compaction_and_a_lost_snapshot() -> Result<()> {
     cluster.expect("a text of many entries", &[1, 2, 3])
 }
 
+/// raft-rs would drop the second change without an error, and its proposer would wait forever.
+#[test]
+fn change_is_refused_while_raft_would_drop_it() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(&[1])?;
+    let (node, _) = cluster.nodes.get_mut(&1).unwrap();
+    node.raw.campaign()?;
+    node.handle_readies(drop)?;
+
+    node.propose_change(ConfChangeType::AddLearnerNode, 2)?;
+    assert!(
+        node.propose_change(ConfChangeType::AddLearnerNode, 3)
+            .is_err()
+    );
+
+    node.handle_readies(drop)?;
+    node.propose_change(ConfChangeType::AddLearnerNode, 3)?;
+    node.handle_readies(drop)?;
+    assert_eq!(node.raw.store().conf_state().learners.len(), 2);
+    Ok(())
+}
+
 #[test]
 fn removed_leader_is_replaced() -> Result<()> {
     let mut cluster = Cluster::bootstrap(&[1, 2, 3])?;
-    let removed = cluster.leader()?.raft.id;
+    let removed = cluster.leader()?.raw.raft.id;
 
     cluster.change_members(ConfChangeType::RemoveNode, removed)?;
 

@@ -12,7 +12,7 @@
 //! docs/store/testing.md.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
-//! truncation, entries, hard state, commit index, configuration and applied index, created
+//! truncation, entries, hard state, commit index, rewind, configuration and applied index, created
 //! snapshot, compaction.
 
 pub(crate) mod extension;
@@ -182,6 +182,7 @@ pub(crate) struct RareParts<'a> {
     pub truncate: Option<u64>,
     /// Further runs of entries, as the caller has added them.
     pub runs: Vec<Cow<'a, [Entry]>>,
+    pub rewind: Option<Box<Rewind>>,
     /// A configuration, and the applied index at which it is in effect.
     pub conf_state: Option<(Box<ConfState>, u64)>,
     pub applied: Option<u64>,
@@ -190,7 +191,7 @@ pub(crate) struct RareParts<'a> {
     /// Deletes the stored snapshot if it has this index.
     pub discard: Option<u64>,
     pub compact: Option<Compact>,
-    /// The initial configuration, refused if the group has a configuration or a log.
+    /// The initial configuration, refused if the group has a term, a configuration or a log.
     pub initialize: Option<Box<ConfState>>,
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
@@ -321,6 +322,7 @@ impl<'a> Write<'a> {
             install: None,
             truncate: None,
             runs,
+            rewind: None,
             conf_state: None,
             applied: None,
             create: None,
@@ -362,6 +364,7 @@ impl<'a> Write<'a> {
             runs: rare_parts.runs.into_iter().map(owned).collect(),
             install: rare_parts.install,
             truncate: rare_parts.truncate,
+            rewind: rare_parts.rewind,
             conf_state: rare_parts.conf_state,
             applied: rare_parts.applied,
             create: rare_parts.create,
@@ -384,6 +387,16 @@ impl<'a> Write<'a> {
             rare_parts: rare_parts.map(Box::new),
         }
     }
+}
+
+/// The return to a lower applied index, for a node whose state machine has lost the later entries.
+/// No other write may lower that index.
+pub(crate) struct Rewind {
+    pub index: u64,
+    /// The configuration at `index`.
+    pub conf_state: ConfState,
+    /// The indexes of the configuration changes that are then no longer applied, ascending.
+    pub conf_changes: Vec<u64>,
 }
 
 /// A requested compaction.
@@ -712,6 +725,9 @@ impl<'a> Draft<'a> {
         self.apply_entries(write, rare_parts)?;
         self.apply_hard_state(write)?;
 
+        if let Some(rewind) = &rare_parts.rewind {
+            self.rewind(rewind);
+        }
         if let Some((conf_state, applied)) = &rare_parts.conf_state {
             self.set_conf_state(conf_state, *applied)?;
         }
@@ -795,10 +811,12 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Sets the initial configuration of a group that has neither a configuration nor a log.
+    /// Sets the initial configuration of a group without Raft state. A term counts too: a node that
+    /// has one was running on the empty group, and may have voted.
     fn initialize(&mut self, conf_state: ConfState) -> Result<()> {
         let state = &self.next;
-        if *state.conf_state != ConfState::default() || state.last_index() != 0 {
+        let has_members = *state.conf_state != ConfState::default();
+        if has_members || state.last_index() != 0 || state.hard_state.term != 0 {
             return Err(Error(Reason::AlreadyInitialized { group: self.group }));
         }
 
@@ -1020,6 +1038,16 @@ impl<'a> Draft<'a> {
             [.., previous, _] => self.raise_commit(previous),
             _ => Ok(()),
         }
+    }
+
+    /// Lowers the applied index. [`GroupState::check`] refuses one before the log or the snapshot.
+    fn rewind(&mut self, rewind: &Rewind) {
+        let next = &mut self.next;
+        next.applied = rewind.index;
+        next.conf_state = Arc::new(rewind.conf_state.clone());
+
+        let earlier_changes = rewind.conf_changes.iter().copied();
+        next.unapplied_changes.splice(..0, earlier_changes);
     }
 
     /// Sets the applied index, and `conf_state` as the result of all configuration changes up to

@@ -72,7 +72,7 @@ impl RaftMachineStorage {
     /// index 1. A later member cannot learn this configuration, so applications call `bootstrap`.
     ///
     /// # Errors
-    /// The group has a configuration or a log. Nothing was written.
+    /// The group has a term, a configuration or a log. Nothing was written.
     pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
         self.batch().initialize(conf_state).write()
     }

@@ -2,8 +2,13 @@
 
 use std::fmt;
 use std::io::Write;
+use std::ops::Deref;
 
-use super::RaftStore;
+use raft::eraftpb::SnapshotMetadata;
+
+use super::{RaftMachineStorage, RaftStore};
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::Result;
 use crate::format::rows::Encoder;
 use crate::rocks::db::reader::{DatabaseReader, Row};
@@ -27,10 +32,66 @@ pub struct PinnedReader(StoreWithReader);
 impl RaftStore {
     /// Returns a reader of the present state that another thread can own.
     ///
-    /// For a snapshot or a linearizable read, call this on the thread that applies the entries.
+    /// A submitted write may be missing from it. For a snapshot or a linearizable read, use the
+    /// [reader of the group](RaftMachineStorage::pinned_reader), which knows its applied index.
     pub fn pinned_reader(&self) -> PinnedReader {
         let reader = StoreWithReader::new(self.clone(), |store| store.database().pinned());
         PinnedReader(reader)
+    }
+}
+
+/// A [`PinnedReader`] that knows the applied index of one group at its moment.
+#[derive(Debug)]
+pub struct PinnedGroup {
+    reader: PinnedReader,
+    applied: SnapshotMetadata,
+}
+
+/// # Reads on other threads
+impl RaftMachineStorage {
+    /// Returns a reader of the store's present rows, together with the applied index of this group.
+    ///
+    /// The reader sees each earlier write of the group, also a submitted one, and no later write.
+    /// So if the group writes its rows and its applied index in one batch, the reader has the state
+    /// at that index, on whichever thread it is made. The exception is the time between the write
+    /// of a received snapshot and the end of its restore.
+    ///
+    /// The call waits for a blocking write of the group, but not for the sync of a submitted one.
+    ///
+    /// # Errors
+    /// [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for a write.
+    /// [`ErrorKind::InvalidInput`]: the caller is a callback of the store.
+    pub fn pinned_reader(&self) -> Result<PinnedGroup> {
+        self.group.log.at_rest(|state| {
+            let mut applied = SnapshotMetadata::default();
+            applied.index = state.applied;
+            applied.term = state.term(state.applied)?;
+            applied.set_conf_state(state.conf_state.as_ref().into());
+
+            let reader = self.store.pinned_reader();
+            Ok(PinnedGroup { reader, applied })
+        })?
+    }
+}
+
+impl PinnedGroup {
+    /// Returns the applied index of the group at the moment of the reader.
+    pub fn applied_index(&self) -> u64 {
+        self.applied.index
+    }
+
+    /// Returns that index with its term and configuration, as
+    /// [`stage_snapshot`](RaftMachineStorage::stage_snapshot) needs them for these rows.
+    pub fn snapshot_metadata(&self) -> &SnapshotMetadata {
+        &self.applied
+    }
+}
+
+impl Deref for PinnedGroup {
+    type Target = PinnedReader;
+
+    fn deref(&self) -> &PinnedReader {
+        &self.reader
     }
 }
 

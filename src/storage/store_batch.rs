@@ -24,22 +24,32 @@ use crate::log::raft_log::multi_group::{GroupChange, MultiGroupWrite};
 /// checked or locked before [`write`](Self::write) or [`submit`](Self::submit). Like a handle, the
 /// batch keeps its store open.
 ///
-/// A group is created by its first write. This moves the data of group 1 to two new groups:
+/// A group is created by its first write. This applies a split, the entry 2 of group 1, which
+/// leaves the rows from `m` on to the new group 2. The rows stay where they are:
 ///
 /// ```
+/// # use raft_rocks::raft::eraftpb::Entry;
 /// # use raft_rocks::{RaftStore, StoreOptions};
 /// # let dir = tempfile::tempdir()?;
-/// let store = RaftStore::create(dir.path(), StoreOptions::default())?;
-/// # store.group(1)?.bootstrap(([1], []), b"")?;
-/// let mut split = store.batch();
-/// for (id, keys) in [(2, "a..m"), (3, "m..z")] {
-///     let group = store.group(id)?;
-///     split = split.push(group.batch().bootstrap(([1], []), b"").put_metadata("keys", keys));
-/// }
-/// split.destroy_group(1).write()?;
-/// assert_eq!(store.groups()?, [2, 3]);
+/// let store = RaftStore::create(&dir, StoreOptions::default().with_column_families(["rows"]))?;
+/// let parent = store.group(1)?;
+/// let child = store.group(2)?;
+/// # let rows = parent.batch().put("rows", "apple", "red").put("rows", "plum", "blue");
+/// # rows.bootstrap_without_snapshot(([1, 2, 3], [])).write()?;
+/// # parent.append(&[Entry { index: 2, term: 1, ..Entry::default() }])?;
+///
+/// let shrink = parent.batch().put_metadata("keys", "a..m").set_applied(2);
+/// let found = child.batch().put_metadata("keys", "m..z");
+/// let found = found.bootstrap_without_snapshot(parent.conf_state());
+/// store.batch().push(shrink).push(found).write()?;
+///
+/// // No snapshot replaces the child's rows, neither at a restart nor on a member that is late.
+/// assert!(child.snapshot_metadata().is_none());
+/// assert_eq!(store.database().get("rows", "plum")?, Some(b"blue".to_vec()));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// The guide has the [other rules of a split](crate::docs::shards).
 #[must_use = "nothing is written before `write` or `submit` is called"]
 pub struct StoreBatch {
     parts: Vec<OwnedPart>,

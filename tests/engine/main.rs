@@ -11,10 +11,6 @@ mod common;
 #[path = "../../examples/embed_async.rs"]
 mod embed_async;
 #[path = "../../examples/embed_storage.rs"]
-#[allow(
-    clippy::duplicate_mod,
-    reason = "both examples have the module `catch_up`"
-)]
 mod embed_storage;
 #[path = "../common/process.rs"]
 mod process;

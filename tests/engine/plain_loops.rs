@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
+use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
-use raft::{Config, RawNode};
-use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks::{RaftMachineStorage, StoreOptions, raft_config};
 use raft_rocks_testkit::{DEADLINE, Effort, brief_and_thorough, scratch};
 use tempfile::TempDir;
 
@@ -31,12 +31,8 @@ impl Example {
 
     fn asynchronous(id: u64, dir: &Path) -> Example {
         let storage = RaftMachineStorage::open(dir, StoreOptions::default()).unwrap();
-        let config = Config {
-            max_size_per_msg: 1 << 20,
-            ..Config::new(id)
-        };
         let (sender, completions) = channel();
-        let node = embed_async::Node::start(config, storage, sender).unwrap();
+        let node = embed_async::Node::start(&raft_config(id), storage, sender).unwrap();
         Example::Asynchronous(node, completions)
     }
 

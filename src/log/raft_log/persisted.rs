@@ -23,6 +23,11 @@ pub(super) struct UnsyncedWrite {
 }
 
 impl PersistedTracker {
+    /// Returns the ticket of the newest write, unless that was durable when it was published.
+    pub(super) fn newest_ticket(&self) -> Option<u64> {
+        self.newest.map(|write| write.ticket)
+    }
+
     /// Returns whether all writes of the group are durable, given that those up to `durable_ticket`
     /// are synced.
     pub(super) fn is_durable(&self, durable_ticket: u64) -> bool {

@@ -228,7 +228,12 @@ impl Member {
         let storage = probe.storage.clone();
         if self.setup.is_plain {
             let (sender, written) = channel();
-            let node = embed_async::Node::start(config.raft, storage, sender)?;
+            let raft_config = raft_rocks::raft::Config {
+                pre_vote: true,
+                check_quorum: true,
+                ..config.raft
+            };
+            let node = embed_async::Node::start(&raft_config, storage, sender)?;
             return Ok(Running::Plain(node.into(), written, [].into()));
         }
 

@@ -1,0 +1,76 @@
+//! The steps with which a loop applies a committed configuration change.
+
+use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType};
+use raft::{INVALID_ID, RawNode, StateRole};
+
+use super::RaftMachineStorage;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+use crate::format::messages::RaftMessage;
+
+/// Applies the configuration change in a committed `entry`, and returns the members after it.
+///
+/// Record the result together with the index of the entry: in a
+/// [snapshot](RaftMachineStorage::create_snapshot), or with
+/// [`set_applied_and_conf_state`](RaftMachineStorage::set_applied_and_conf_state).
+///
+/// The call decodes both kinds of changes, and adds three steps to `RawNode::apply_conf_change`:
+/// - It syncs the commit of the entry. A restarted node could otherwise wait for removed voters.
+/// - It skips a change that raft-rs refuses, such as the removal of the last voter, and logs a
+///   warning. Every node refuses the same changes, and the members stay as they were.
+/// - It ends the term of a leader that has lost its vote, which raft-rs 0.7 would let go on.
+///
+/// # Errors
+/// The node is unchanged after an error. [`ErrorKind::InvalidInput`]: `entry` is a command, cannot
+/// be decoded, or is not in the log. Otherwise as [`Batch::write`](crate::Batch::write).
+pub fn apply_conf_change(
+    node: &mut RawNode<RaftMachineStorage>,
+    entry: &Entry,
+) -> Result<ConfState> {
+    let outcome = match entry.get_entry_type() {
+        EntryType::EntryConfChange => {
+            let change: ConfChange = decode(entry)?;
+            sync_commit(node.store(), entry)?;
+            node.apply_conf_change(&change)
+        }
+        EntryType::EntryConfChangeV2 => {
+            let change: ConfChangeV2 = decode(entry)?;
+            sync_commit(node.store(), entry)?;
+            node.apply_conf_change(&change)
+        }
+        EntryType::EntryNormal => {
+            let reason = format!("entry {} is a command; check its type first", entry.index);
+            return Err(Error::invalid("entry", reason));
+        }
+    };
+
+    if let Err(error) = outcome {
+        log::warn!(
+            "group {}: the configuration change at index {} has no effect: {error}",
+            node.store().group_id(),
+            entry.index
+        );
+    }
+
+    let raft = &mut node.raft;
+    if raft.state != StateRole::Follower && !raft.promotable() {
+        raft.become_follower(raft.term, INVALID_ID);
+    }
+    Ok(raft.prs().conf().to_conf_state())
+}
+
+fn decode<C: RaftMessage>(entry: &Entry) -> Result<C> {
+    C::from_bytes(&entry.data).map_err(|error| {
+        let reason = format!(
+            "entry {} has no valid configuration change ({error}); propose changes with \
+             propose_conf_change",
+            entry.index
+        );
+        Error::invalid("entry", reason)
+    })
+}
+
+fn sync_commit(storage: &RaftMachineStorage, entry: &Entry) -> Result<()> {
+    storage.batch().set_commit(entry.index).must_sync().write()
+}

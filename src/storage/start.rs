@@ -1,0 +1,227 @@
+//! The start of a `RawNode`, and the options with which it runs safely.
+
+use raft::eraftpb::EntryType;
+use raft::{Config, RawNode};
+
+use super::RaftMachineStorage;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+use crate::log::batch::{Rewind, Write};
+use crate::log::group_state::GroupState;
+
+/// The most bytes of entries that a node reads at once in order to apply them.
+const APPLY_BYTES_MAX: u64 = 4 << 20;
+
+#[cfg(not(feature = "fork-jopemachine"))]
+type Logger<'a> = &'a slog::Logger;
+#[cfg(feature = "fork-jopemachine")]
+type Logger<'a> = std::sync::Arc<dyn raft::logger::Logger>;
+
+/// Returns options of raft-rs for the node `id` that are safe under faults and load.
+///
+/// The defaults of raft-rs leave its memory unlimited. These fields differ from them:
+///
+/// | field | value | reason |
+/// |---|---|---|
+/// | `pre_vote` | on | A removed or returning node cannot force an election. |
+/// | `check_quorum` | on | A leader without a majority steps down. |
+/// | `max_size_per_msg` | 256 KiB | By default, each message has one entry. |
+/// | `max_inflight_msgs` | 32 | At most 8 MiB are on their way to one follower. |
+/// | `max_uncommitted_size` | 16 MiB | Beyond it, `propose` returns `ProposalDropped`. |
+/// | `max_committed_size_per_ready` | 4 MiB | A restart reads its log in parts. |
+///
+/// A single entry may exceed each of the sizes. The leader sends a heartbeat every 2 ticks, and a
+/// follower campaigns after 20 to 40 ticks without one.
+///
+/// ```
+/// use raft_rocks::raft::Config;
+///
+/// let config = Config { election_tick: 10, ..raft_rocks::raft_config(1) };
+/// assert!(config.validate().is_ok());
+/// ```
+pub fn raft_config(id: u64) -> Config {
+    Config {
+        pre_vote: true,
+        check_quorum: true,
+        max_size_per_msg: 256 << 10,
+        max_inflight_msgs: 32,
+        max_uncommitted_size: 16 << 20,
+        max_committed_size_per_ready: APPLY_BYTES_MAX,
+        ..Config::new(id)
+    }
+}
+
+/// # The start of a node
+impl RaftMachineStorage {
+    /// Starts a `RawNode` that continues a state machine whose last applied entry is `state_index`.
+    ///
+    /// Use it in place of `RawNode::new`, with a `config` from [`raft_config`] or your own. The
+    /// call sets `Config::applied`, and lowers an unlimited `max_committed_size_per_ready` to
+    /// 4 MiB. Handle the pending Readies before you call `campaign`, for which raft-rs would read
+    /// all unapplied entries at once.
+    ///
+    /// | The state is | and `state_index` is |
+    /// |---|---|
+    /// | in memory | the [index](crate::SnapshotReader::index) of the snapshot that it has restored |
+    /// | in this store | [`applied_index`](Self::applied_index) |
+    /// | in another database | the index that it has stored with its data |
+    /// | empty, on a node that joins | 0 |
+    ///
+    /// If the state is behind the stored applied index, the call lowers that index and resets the
+    /// stored configuration to match. The node then returns the entries after `state_index` again.
+    ///
+    /// Data in another database can be ahead instead, up to the end of the log. The node then
+    /// starts at the stored applied index, because that is where the store knows the members. Skip
+    /// the commands up to `state_index`, but apply the configuration changes among them.
+    ///
+    /// # Errors
+    /// Nothing was written after [`ErrorKind::InvalidInput`]:
+    /// - `state_index` is past the log, before it, or before the stored snapshot. The text names
+    ///   the index that the state needs.
+    /// - The members at `state_index` are unknown: no snapshot has this index, and a configuration
+    ///   change lies between it and the stored applied index.
+    /// - raft-rs refuses `config`, or it has `batch_append`. With that option, raft-rs 0.7 adds
+    ///   entries to a queued append even if they do not follow its index (`try_batching`).
+    ///
+    /// Otherwise as [`wait_until_durable`](Self::wait_until_durable) and
+    /// [`read_entries`](Self::read_entries).
+    #[doc(alias = "RawNode", alias = "restart")]
+    pub fn start_node(
+        self,
+        config: &Config,
+        state_index: u64,
+        logger: Logger<'_>,
+    ) -> Result<RawNode<Self>> {
+        check_config(config)?;
+        self.wait_until_durable()?;
+
+        let stored = self.group.log.state(GroupState::clone);
+        check_continues(&stored, state_index)?;
+        if state_index < stored.applied {
+            self.rewind(&stored, state_index)?;
+        }
+
+        let mut config = config.clone();
+        config.applied = self.applied_index();
+        if config.max_committed_size_per_ready == raft::NO_LIMIT {
+            config.max_committed_size_per_ready = APPLY_BYTES_MAX;
+        }
+
+        // raft-rs would wrap an error of this wait in one of its own, which has no kind.
+        self.wait_until_durable()?;
+        let storage = self.clone();
+        RawNode::new(&config, storage, logger).map_err(|error| self.start_error(&error))
+    }
+
+    /// Lowers the stored applied index to `index`, and stores the configuration at that index.
+    ///
+    /// Only telling raft-rs the lower index would not do. It would apply the configuration changes
+    /// again to their own result, and the store would refuse the next `set_applied`.
+    fn rewind(&self, stored: &GroupState, index: u64) -> Result<()> {
+        let conf_changes = self.find_conf_changes(index + 1, stored.applied + 1)?;
+        let conf_state = match (conf_changes.first(), &stored.snapshot) {
+            (None, _) => stored.conf_state.as_ref().clone(),
+            (Some(_), Some(snapshot)) if snapshot.index == index => snapshot.conf_state.clone(),
+            (Some(change), _) => {
+                let reason = format!(
+                    "the members at index {index} are unknown, because the store has applied the \
+                     configuration change at {change}; {}",
+                    remedy(stored)
+                );
+                return Err(Error::invalid("state_index", reason));
+            }
+        };
+
+        let mut write = Write::default();
+        write.rare_parts().rewind = Some(Box::new(Rewind {
+            index,
+            conf_state,
+            conf_changes,
+        }));
+        self.group.log.write(write)?;
+
+        log::info!(
+            "group {}: the state is at index {index}, so the node applies the entries up to {} again",
+            self.group_id(),
+            stored.applied
+        );
+        Ok(())
+    }
+
+    /// Returns the indexes of the configuration changes in `[low, high)`.
+    fn find_conf_changes(&self, mut low: u64, high: u64) -> Result<Vec<u64>> {
+        let mut indexes = Vec::new();
+        while low < high {
+            for entry in self.read_entries(low..high, APPLY_BYTES_MAX)? {
+                if entry.get_entry_type() != EntryType::EntryNormal {
+                    indexes.push(entry.index);
+                }
+                low = entry.index + 1;
+            }
+        }
+        Ok(indexes)
+    }
+
+    /// Returns the error for a failure of `RawNode::new`, whose `Config` is known to be valid.
+    fn start_error(&self, error: &raft::Error) -> Error {
+        if let Err(store_error) = self.group.log.check_writable() {
+            return store_error;
+        }
+
+        let reason = format!("raft-rs refuses the stored members: {error}; replace this node");
+        Error::invalid("conf_state", reason)
+    }
+}
+
+fn check_config(config: &Config) -> Result<()> {
+    if let Err(error) = config.validate() {
+        let reason = format!("{error}; correct it, or begin with raft_config");
+        return Err(Error::invalid("config", reason));
+    }
+
+    if config.batch_append {
+        let reason = "with batch_append, raft-rs 0.7 can send entries under a wrong index; turn \
+                      it off";
+        return Err(Error::invalid("config", reason));
+    }
+    Ok(())
+}
+
+/// Refuses a state from which the log cannot continue.
+fn check_continues(stored: &GroupState, state_index: u64) -> Result<()> {
+    let last = stored.last_index();
+    if state_index > last {
+        let reason = format!(
+            "the state is at index {state_index}, but the log ends at {last}; correct the paths, \
+             or give a new node an empty state"
+        );
+        return Err(Error::invalid("state_index", reason));
+    }
+
+    // The log may reach further back than the snapshot. But a state from before the snapshot is
+    // most likely one that the application has forgotten to restore, or that it has restored
+    // without noting the index.
+    let needed = stored.snapshot_index().max(stored.first_index() - 1);
+    if state_index < needed {
+        let reason = format!(
+            "the state is at index {state_index}, but the group continues only from {needed}; {}",
+            remedy(stored)
+        );
+        return Err(Error::invalid("state_index", reason));
+    }
+    Ok(())
+}
+
+/// Returns the advice for a state that is too old.
+fn remedy(stored: &GroupState) -> String {
+    let snapshot = stored.snapshot_index();
+    if snapshot > 0 && snapshot + 1 >= stored.first_index() {
+        return format!("restore the stored snapshot, and pass its index {snapshot}");
+    }
+
+    format!(
+        "start with the data that has reached index {}, or replace this node under a new id",
+        stored.applied
+    )
+}
