@@ -3,7 +3,7 @@
 //! It verifies that the log reaches the acknowledged index. Then it runs a single voter until it is
 //! killed, and prints the last index of each durable write.
 
-use raft::{Config, GetEntriesContext, RawNode, Storage};
+use raft::{GetEntriesContext, Storage};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -59,14 +59,13 @@ fn main() -> Result<()> {
         0 => storage.bootstrap((vec![1], vec![]), b"")?,
         acknowledged => verify(&storage, acknowledged)?,
     }
-    let mut config = Config::new(1);
-    config.applied = storage.applied_index();
+    let config = raft_rocks::raft_config(1);
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     #[cfg(not(feature = "jopemachine"))]
     let logger = &logger;
     #[cfg(feature = "jopemachine")]
     let logger = std::sync::Arc::new(raft::logger::Slogger { slog: logger });
-    let mut node = RawNode::new(&config, storage.clone(), logger)?;
+    let mut node = storage.clone().start_node(&config, storage.applied_index(), logger)?;
     node.campaign()?;
     loop {
         let index = node.raft.raft_log.last_index() + 1;

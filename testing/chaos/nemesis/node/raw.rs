@@ -9,7 +9,6 @@ mod inputs;
 mod network;
 mod requests;
 mod shard;
-mod transfers;
 
 use std::process::ExitCode;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -233,7 +232,15 @@ fn open_store(settings: &Settings) -> MachineResult<RaftStore> {
     for group in 0..GROUPS {
         let voters = (1..=settings.setup.voters).map(|node| Peer { group, node }.id());
         let state = Shard::new(group).encode();
-        batch = batch.push(store.group(group)?.batch().bootstrap((voters, []), &state));
+        let storage = store.group(group)?;
+
+        // A register without a row has its initial value.
+        let part = if settings.setup.has_data_in_store {
+            storage.batch().bootstrap_without_snapshot((voters, []))
+        } else {
+            storage.batch().bootstrap((voters, []), &state)
+        };
+        batch = batch.push(part);
     }
 
     batch.write()?;

@@ -8,20 +8,21 @@ use raft_rocks::raft::eraftpb::{Message, MessageType};
 use raft_rocks::raft::{
     Config, GetEntriesContext, INVALID_ID, RawNode, ReadState, Ready, StateRole,
 };
-use raft_rocks::{ErrorKind, RaftMachineStorage, SnapshotRequest, StoreBatch};
+use raft_rocks::{
+    CatchUps, ErrorKind, RaftMachineStorage, SnapshotRequest, StoreBatch, raft_config,
+};
 use raft_rocks_node::MachineResult;
 
 use super::inputs::Input;
 use super::network::Peer;
 use super::requests::Requests;
 use super::shard::Shard;
-use super::transfers::Transfers;
 use crate::node::common::emit;
 use crate::node::machines::{decode_command, encode_command};
 use crate::protocol::{Event, Register, Response, Settings};
 
-/// The most further entries that a leader keeps for the receiver of a snapshot.
-const TRANSFER_ENTRIES_MAX: u64 = 1000;
+/// The most entries that a leader keeps for the receiver of a snapshot.
+const BACKLOG_ENTRIES_MAX: u64 = 1000;
 
 /// Invariants:
 /// 1. The shard has the state at `applied_index`.
@@ -38,7 +39,7 @@ pub struct Group {
     kept_entries: u64,
     /// The confirmed reads, until their indexes are applied.
     reads: Vec<ReadState>,
-    transfers: Transfers,
+    catch_ups: CatchUps,
     /// The thread of the latest own snapshot.
     snapshot_job: Option<JoinHandle<()>>,
     inputs: Sender<Input>,
@@ -56,32 +57,32 @@ impl Group {
         log::info!("starting {storage:?} with {:?}", storage.hard_state());
 
         let mut shard = Shard::new(group);
-        if has_data_in_store {
+        let applied_index = if has_data_in_store {
             shard.load_rows(&storage)?;
+            storage.applied_index()
         } else {
-            shard.restore(storage.open_snapshot()?.ok_or("a snapshot is lost")?)?;
-        }
+            let mut snapshot = storage.open_snapshot()?.ok_or("a snapshot is lost")?;
+            shard.restore(&mut snapshot)?;
+            snapshot.index()
+        };
 
         let config = Config {
-            applied: storage.applied_index(),
-            pre_vote: true,
-            check_quorum: true,
             heartbeat_tick: 4,
             max_size_per_msg: 32 << 10,
-            ..Config::new(Peer { group, node }.id())
+            ..raft_config(Peer { group, node }.id())
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         register_callbacks(&storage, inputs)?;
 
         Ok(Group {
-            raw: RawNode::new(&config, storage, &logger)?,
+            raw: storage.start_node(&config, applied_index, &logger)?,
             shard,
-            applied_index: config.applied,
+            applied_index,
             has_data_in_store,
             // From 4 to 108, so that one fault causes both snapshots and fetches.
             kept_entries: 4 * 3_u64.pow(group as u32 / 2),
             reads: Vec::new(),
-            transfers: Transfers::default(),
+            catch_ups: CatchUps::default().with_backlog_entries_max(BACKLOG_ENTRIES_MAX),
             snapshot_job: None,
             inputs: inputs.clone(),
         })
@@ -133,7 +134,7 @@ impl Group {
         if self.is_leader() || log.persisted == log.last_index() {
             self.raw.tick();
         }
-        self.transfers.tick(&mut self.raw, self.kept_entries);
+        self.catch_ups.tick(&mut self.raw);
     }
 
     pub fn on_fetched(&mut self, context: GetEntriesContext) {
@@ -199,7 +200,6 @@ impl Group {
         let messages = ready.take_messages();
         for message in &messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.transfers.begin(message);
                 emit(&Event::SnapshotSent);
             }
         }
@@ -225,15 +225,12 @@ impl Group {
             self.start_snapshot();
         }
 
-        // raft-rs reads the entries after its own applied index before it campaigns.
-        let applied_end = self.raw.raft.raft_log.applied + 1;
-        let mut to = applied_end
-            .saturating_sub(self.kept_entries)
-            .min(stored_index + 1);
-        if let Some(needed) = self.transfers.first_needed_index() {
-            to = needed.clamp(to.saturating_sub(TRANSFER_ENTRIES_MAX), to);
-        }
+        let Some(to) = self.catch_ups.due_compaction(&self.raw, self.kept_entries) else {
+            return Ok(());
+        };
 
+        // The snapshot may not be complete yet.
+        let to = to.min(stored_index + 1);
         let storage = self.raw.store();
         if to >= storage.log_range().start + self.kept_entries {
             let inputs = self.inputs.clone();
