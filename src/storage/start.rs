@@ -94,7 +94,7 @@ impl RaftMachineStorage {
         logger: Logger<'_>,
     ) -> Result<RawNode<Self>> {
         check_config(config)?;
-        self.wait_until_durable()?;
+        self.group.log.check_writable()?;
 
         let stored = self.group.log.state(GroupState::clone);
         check_continues(&stored, state_index)?;

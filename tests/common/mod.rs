@@ -14,6 +14,7 @@ pub mod groups;
 pub mod logging;
 pub mod report;
 pub mod sizes;
+pub mod sole_voter;
 pub mod workload;
 
 use std::ops::Range;

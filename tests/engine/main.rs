@@ -14,6 +14,8 @@ mod embed_async;
 mod embed_storage;
 #[path = "../common/process.rs"]
 mod process;
+#[path = "../../examples/shards.rs"]
+mod shards;
 
 mod async_fetch;
 mod backpressure;
@@ -21,12 +23,14 @@ mod backup;
 mod bounds;
 mod checksums;
 mod compression;
+mod conf_changes;
 mod contract;
 mod defaults;
 mod directories;
 mod errors;
 mod events;
 mod families;
+mod foundings;
 mod fsync;
 mod group_commit;
 mod healing;
@@ -35,9 +39,11 @@ mod manifest;
 mod metadata;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod node_starts;
 mod open_checks;
 mod open_plan;
 mod owned_families;
+mod pinned_groups;
 mod plain_loops;
 mod poison;
 mod quick_open;
@@ -49,6 +55,8 @@ mod rocksdb_version;
 mod scenarios;
 mod scrub;
 mod segments;
+mod shard_kills;
+mod shard_rules;
 mod sizes;
 mod skips;
 mod snapshots;

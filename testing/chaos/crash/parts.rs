@@ -165,6 +165,8 @@ fn other_faults(rounds: u64) -> Vec<Part> {
 
     vec![
         faults("kills", &["crash::", "crash_groups::"]).with("RAFT_ROCKS_CRASH_ROUNDS", kills),
+        Part::new("kills of shards", Program::Engine, &["shard_kills::"])
+            .with("RAFT_ROCKS_CRASH_ROUNDS", rounds),
         faults(
             "corrupt files and torn writes",
             &["--exact", "corruption::corruption_is_refused_or_harmless"],

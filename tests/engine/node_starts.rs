@@ -1,0 +1,402 @@
+//! `start_node` continues a state from the index that it really has, or refuses the start.
+
+use std::sync::Arc;
+
+use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState, Entry, EntryType, Message,
+    MessageType,
+};
+use raft::{Config, StateRole};
+use raft_rocks::{
+    ErrorKind, RaftMachineStorage, RaftMessage, SnapshotRequest, StoreOptions, raft_config,
+};
+use raft_rocks_testkit::{fail_wal_writes, scratch};
+use tempfile::TempDir;
+
+use crate::common::sole_voter::{Node, change, drain, members, start};
+use crate::common::{assert_refused, conf_state, entries, entry, hard_state};
+
+/// A state machine that remembers its commands.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Commands {
+    list: Vec<u8>,
+    index: u64,
+}
+
+impl Commands {
+    /// Returns the state in the stored snapshot.
+    fn restore(storage: &RaftMachineStorage) -> Commands {
+        let snapshot = storage.open_snapshot().unwrap().unwrap();
+        let index = snapshot.index();
+        let list = std::io::read_to_string(snapshot).unwrap().into();
+        Commands { list, index }
+    }
+
+    /// Applies an entry without a check of its index, so a repetition shows.
+    fn apply(&mut self, entry: &Entry) {
+        if entry.get_entry_type() == EntryType::EntryNormal {
+            self.list.extend_from_slice(&entry.data);
+        }
+        self.index = entry.index;
+    }
+}
+
+/// The index and the members that a loop records after each entry.
+#[derive(Clone, Copy)]
+enum Records {
+    Nothing,
+    AppliedIndex,
+}
+
+/// A sole voter with its state in memory.
+struct Voter {
+    node: Node,
+    state: Commands,
+    records: Records,
+    dir: TempDir,
+}
+
+impl Voter {
+    fn bootstrap(records: Records) -> Voter {
+        let dir = scratch().unwrap();
+        let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
+        storage.bootstrap(([1], []), b"").unwrap();
+        drop(storage);
+        Voter::start(dir, records)
+    }
+
+    /// Starts from the snapshot, with the `Config` of a program that was written for `MemStorage`.
+    fn start(dir: TempDir, records: Records) -> Voter {
+        let storage = open(&dir);
+        let state = Commands::restore(&storage);
+        let node = start(&storage, &Config::new(1), state.index).unwrap();
+
+        let mut voter = Voter {
+            node,
+            state,
+            records,
+            dir,
+        };
+        voter.run();
+        voter.node.campaign().unwrap();
+        voter.run();
+        voter
+    }
+
+    fn run(&mut self) {
+        let storage = self.node.store().clone();
+        drain(&mut self.node, |entry, members| {
+            self.state.apply(entry);
+            if let Records::AppliedIndex = self.records {
+                storage
+                    .set_applied_and_conf_state(entry.index, members)
+                    .unwrap();
+            }
+        });
+    }
+
+    fn write(&mut self, commands: &str) {
+        for command in commands.bytes() {
+            self.node.propose(vec![], vec![command]).unwrap();
+        }
+        self.run();
+    }
+
+    fn add_learner(&mut self, id: u64) {
+        let change = change(AddLearnerNode, id);
+        self.node.propose_conf_change(vec![], change).unwrap();
+        self.run();
+    }
+
+    fn create_snapshot(&self) {
+        let storage = self.node.store();
+        let state = &self.state;
+        storage
+            .create_snapshot(state.index, &members(&self.node), &state.list)
+            .unwrap();
+    }
+
+    fn stop(self) -> TempDir {
+        self.dir
+    }
+}
+
+fn open(dir: &TempDir) -> RaftMachineStorage {
+    RaftMachineStorage::open(dir, StoreOptions::default()).unwrap()
+}
+
+/// Asserts that a start at `index` is refused with this advice, and writes nothing.
+#[track_caller]
+fn assert_start_refused(storage: &RaftMachineStorage, config: &Config, index: u64, advice: &str) {
+    let stored = || {
+        (
+            storage.applied_index(),
+            storage.conf_state(),
+            storage.store().stats().writes,
+        )
+    };
+    let before = stored();
+    assert_refused(
+        start(storage, config, index),
+        ErrorKind::InvalidInput,
+        advice,
+    );
+    assert_eq!(stored(), before);
+}
+
+/// Regression: with `Config::applied` at 0, raft-rs returned all entries of the log again, also
+/// those that the snapshot contains.
+#[test]
+fn config_without_applied_index_repeats_no_command() {
+    let mut voter = Voter::bootstrap(Records::Nothing);
+    voter.write("abc");
+    voter.create_snapshot();
+    voter.write("def");
+
+    let voter = Voter::start(voter.stop(), Records::Nothing);
+
+    assert_eq!(voter.state.list, b"abcdef");
+}
+
+/// Regression: the node started at the recorded index, and skipped the commands after the snapshot.
+#[test]
+fn state_in_memory_loses_nothing_although_its_loop_records_the_applied_index() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("abc");
+    voter.create_snapshot();
+
+    for commands in ["def", "ghi"] {
+        voter.write(commands);
+        voter = Voter::start(voter.stop(), Records::AppliedIndex);
+    }
+
+    assert_eq!(voter.state.list, b"abcdefghi");
+    assert_eq!(voter.node.store().applied_index(), voter.state.index);
+}
+
+/// The last change enters a joint configuration. If raft-rs applied the changes to their own
+/// result, it would refuse all of them in that configuration.
+#[test]
+fn replayed_changes_give_the_same_members_at_each_index() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.add_learner(2);
+    voter.create_snapshot();
+    let snapshot_index = voter.state.index;
+    voter.add_learner(3);
+
+    let mut removal = ConfChangeSingle::default();
+    removal.set_change_type(RemoveNode);
+    removal.node_id = 2;
+    let mut joint = ConfChangeV2::default();
+    joint.set_transition(ConfChangeTransition::Explicit);
+    joint.changes = vec![removal].into();
+    voter.node.propose_conf_change(vec![], joint).unwrap();
+    voter.run();
+    let last_members = members(&voter.node);
+    let dir = voter.stop();
+
+    let storage = open(&dir);
+    let mut node = start(&storage, &raft_config(1), snapshot_index).unwrap();
+    assert_eq!(members(&node), ConfState::from(([1], [2])));
+    assert_eq!(storage.next_conf_change(0), Some(snapshot_index + 1));
+
+    let mut replayed = Vec::new();
+    drain(&mut node, |_, members| replayed.push(members.clone()));
+    assert_eq!(replayed, [ConfState::from(([1], [2, 3])), last_members]);
+}
+
+#[test]
+fn lowered_applied_index_survives_a_restart() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.add_learner(2);
+    let dir = voter.stop();
+
+    start(&open(&dir), &raft_config(1), 1).unwrap();
+
+    let storage = open(&dir);
+    assert_eq!(
+        (storage.applied_index(), storage.conf_state()),
+        (1, conf_state(&[1]))
+    );
+    assert_eq!(storage.next_conf_change(0), Some(3));
+}
+
+/// The data is in another database, which has got further than both the applied and the commit
+/// index in the store. A configuration change lies in between.
+#[test]
+fn external_data_may_be_ahead_up_to_the_end_of_the_log() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
+    storage.bootstrap(([1], []), b"").unwrap();
+
+    let mut add_learner = entry(3, 1, change(AddLearnerNode, 2).to_bytes().unwrap());
+    add_learner.set_entry_type(EntryType::EntryConfChange);
+    storage
+        .append(&[entry(2, 1, "a"), add_learner, entry(4, 1, "b")])
+        .unwrap();
+    let mut external = Commands {
+        list: b"ab".into(),
+        index: 4,
+    };
+
+    let mut node = start(&storage, &raft_config(1), external.index).unwrap();
+    assert_eq!(node.raft.raft_log.applied, 1);
+    node.campaign().unwrap();
+    node.propose(vec![], b"c".into()).unwrap();
+    drain(&mut node, |entry, _| {
+        if entry.index > external.index {
+            external.apply(entry);
+        }
+    });
+
+    assert_eq!(external.list, b"abc");
+    assert_eq!(members(&node), ConfState::from(([1], [2])));
+}
+
+/// The other database has lost its unsynced writes, although the store has recorded them.
+#[test]
+fn external_data_may_be_behind_unless_its_members_are_unknown() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("a");
+    let before_change = voter.state.index;
+    voter.add_learner(2);
+    voter.write("b");
+    let mut external = voter.state.clone();
+    voter.write("cd");
+    let dir = voter.stop();
+    let storage = open(&dir);
+
+    let advice = "change at 4; restore the stored snapshot, and pass its index 1";
+    assert_start_refused(&storage, &raft_config(1), before_change, advice);
+
+    let mut node = start(&storage, &raft_config(1), external.index).unwrap();
+    drain(&mut node, |entry, _| external.apply(entry));
+    assert_eq!(external.list, b"abcd");
+    assert_eq!(members(&node), ConfState::from(([1], [2])));
+}
+
+#[test]
+fn start_refuses_an_index_from_which_the_log_cannot_continue() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
+    let config = raft_config(1);
+    assert_start_refused(&storage, &config, 1, "the log ends at 0");
+    start(&storage, &config, 0).unwrap();
+
+    storage.bootstrap(([1], []), b"").unwrap();
+    assert_start_refused(&storage, &config, 0, "pass its index 1");
+
+    storage.append(&entries(2..10, 1)).unwrap();
+    assert_start_refused(&storage, &config, 10, "the log ends at 9");
+    assert_start_refused(&storage, &config, u64::MAX, "the log ends at 9");
+
+    // The log still has the entries before the snapshot.
+    storage.create_snapshot(5, &conf_state(&[1]), b"").unwrap();
+    assert_start_refused(&storage, &config, 4, "pass its index 5");
+
+    // The snapshot is of no use once the log is compacted beyond it.
+    storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+    storage.batch().set_applied(8).compact(8).write().unwrap();
+    let advice = "continues only from 7; start with the data that has reached index 8";
+    assert_start_refused(&storage, &config, 5, advice);
+    start(&storage, &config, 7).unwrap();
+}
+
+#[test]
+fn start_refuses_an_unsafe_or_invalid_config_before_it_lowers_the_applied_index() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("a");
+    let dir = voter.stop();
+    let storage = open(&dir);
+
+    let batching = Config {
+        batch_append: true,
+        ..raft_config(1)
+    };
+    assert_start_refused(&storage, &batching, 1, "batch_append");
+    // `RawNode::new` panics at this one.
+    assert_start_refused(&storage, &raft_config(0), 1, "invalid node id");
+}
+
+#[test]
+fn start_on_a_poisoned_store_is_a_fatal_error() {
+    let voter = Voter::bootstrap(Records::Nothing);
+    let storage = voter.node.store();
+    fail_wal_writes(storage.store()).unwrap();
+    storage.set_hard_state(&hard_state(9, 0, 0)).unwrap_err();
+
+    let error = start(storage, &raft_config(1), 1).map(drop).unwrap_err();
+
+    assert!(error.is_fatal(), "{error}");
+}
+
+/// Returns a group whose log has this many committed entries of 64 KiB.
+fn committed_log(dir: &TempDir, voters: &[u64], count: u64) -> RaftMachineStorage {
+    let storage = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+    storage.bootstrap(conf_state(voters), b"").unwrap();
+
+    let log = Vec::from_iter((2..count + 2).map(|index| entry(index, 1, vec![7; 64 << 10])));
+    storage
+        .batch()
+        .append(&log)
+        .set_commit(count + 1)
+        .write()
+        .unwrap();
+    storage
+}
+
+/// Regression: the first Ready after a restart had all committed entries.
+#[test]
+fn restart_reads_the_log_in_parts_with_the_default_config_of_either_crate() {
+    let dir = scratch().unwrap();
+    let storage = committed_log(&dir, &[1], 200);
+
+    for config in [raft_config(1), Config::new(1)] {
+        let mut node = start(&storage, &config, 1).unwrap();
+        assert_eq!(node.ready().committed_entries().len(), 63);
+    }
+}
+
+/// The follower acknowledges the first probe, and then nothing. The leader can commit nothing new.
+#[test]
+fn safe_config_limits_the_bytes_in_flight_and_the_uncommitted_ones() {
+    let dir = scratch().unwrap();
+    let storage = committed_log(&dir, &[1, 2], 200);
+    let mut node = start(&storage, &raft_config(1), 1).unwrap();
+    drain(&mut node, |_, _| {});
+    node.raft.become_candidate();
+    node.raft.become_leader();
+
+    let mut response = Message::default();
+    response.set_msg_type(MessageType::MsgAppendResponse);
+    response.from = 2;
+    response.term = node.raft.term;
+    response.index = 1;
+    node.raft.mut_prs().get_mut(2).unwrap().next_idx = 2;
+    node.step(response).unwrap();
+
+    let sent = node.raft.msgs.iter().flat_map(|message| &message.entries);
+    let sent_bytes: usize = sent.map(|entry| entry.data.len()).sum();
+    assert!((4 << 20..=8 << 20).contains(&sent_bytes), "{sent_bytes}");
+
+    let is_accepted = |_: &u32| node.propose(vec![], vec![7; 1 << 20]).is_ok();
+    assert_eq!((0..20).take_while(is_accepted).count(), 16);
+}
+
+#[test]
+fn safe_config_keeps_a_node_without_a_majority_from_leading_and_from_raising_its_term() {
+    let dir = scratch().unwrap();
+    let storage = committed_log(&dir, &[1, 2], 0);
+    let mut node = start(&storage, &raft_config(1), 1).unwrap();
+    node.raft.become_candidate();
+    node.raft.become_leader();
+    let term = node.raft.term;
+
+    for _ in 0..200 {
+        node.tick();
+    }
+
+    assert_ne!(node.raft.state, StateRole::Leader);
+    assert_eq!(node.raft.term, term);
+}

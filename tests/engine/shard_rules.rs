@@ -1,0 +1,194 @@
+//! The rules of the example of shards, each in the order of events that needs it.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType};
+use raft_rocks_testkit::scratch;
+use tempfile::TempDir;
+
+use crate::shards::{Cluster, Command, Envelope, KEPT_ENTRIES, Store, store_of};
+
+const PARENT: u64 = 0;
+const CHILD: u64 = 500;
+const END: u64 = 1000;
+/// A key of the child.
+const KEY: u64 = 700;
+/// The store that is down during the split.
+const LATE: u64 = 3;
+
+/// Returns a cluster with only one group, which the stores 1 to 3 have. `KEY` has the value 1.
+fn one_group() -> (Cluster, TempDir) {
+    let root = scratch().unwrap();
+    let parent = std::slice::from_ref(&(PARENT..END));
+    for (id, ranges) in [(1, parent), (2, parent), (3, parent), (4, &[])] {
+        Store::create(&root.path().join(id.to_string()), id, ranges, &[1, 2, 3]).unwrap();
+    }
+
+    let mut cluster = Cluster::start(root.path()).unwrap();
+    cluster.put([100, KEY].into_iter(), 1).unwrap();
+    cluster.check().unwrap();
+    (cluster, root)
+}
+
+/// Lets the store `LATE` miss the value 2 of `KEY`, the split, and the value 3 in the child.
+fn miss_split(cluster: &mut Cluster) {
+    cluster.stores.remove(&LATE);
+    cluster.put([KEY].into_iter(), 2).unwrap();
+    cluster
+        .run_until(|cluster| cluster.try_split(CHILD))
+        .unwrap();
+    cluster.put([KEY].into_iter(), 3).unwrap();
+}
+
+fn is_for_late_store(envelope: &Envelope, group: u64) -> bool {
+    envelope.group == group && store_of(envelope.message.to) == LATE
+}
+
+/// Runs rounds in which the late store gets no message of `group`, until `is_done` returns true.
+fn run_without(cluster: &mut Cluster, group: u64, mut is_done: impl FnMut(&mut Cluster) -> bool) {
+    let round = |cluster: &mut Cluster| {
+        let in_transit = &mut cluster.in_transit;
+        in_transit.retain(|envelope| !is_for_late_store(envelope, group));
+        is_done(cluster)
+    };
+    cluster.run_until(round).unwrap();
+}
+
+fn late_range_end(cluster: &Cluster, group: u64) -> Option<u64> {
+    let replica = cluster.stores[&LATE].replicas.get(&group)?;
+    Some(replica.keys.end)
+}
+
+fn heartbeat(group: u64, to: u64) -> Envelope {
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgHeartbeat);
+    message.from = 2;
+    message.to = to;
+    message.term = 1;
+    Envelope {
+        group,
+        message,
+        snapshot: None,
+    }
+}
+
+/// The child's leader reaches the late store first. If the store took its snapshot, the parent
+/// would then write the value 2 over the value 3. The late split also finds the child there.
+#[test]
+fn snapshot_of_child_waits_until_parent_has_split() {
+    let (mut cluster, _root) = one_group();
+    miss_split(&mut cluster);
+    cluster.start_store(LATE).unwrap();
+
+    let mut snapshots = 0;
+    run_without(&mut cluster, PARENT, |cluster| {
+        let mut envelopes = cluster.in_transit.iter();
+        snapshots += u32::from(envelopes.any(|envelope| envelope.snapshot.is_some()));
+        snapshots == 2 || late_range_end(cluster, CHILD) == Some(END)
+    });
+    assert_eq!(late_range_end(&cluster, CHILD), Some(CHILD));
+
+    cluster.check().unwrap();
+    assert_eq!(cluster.stores[&LATE].rows().unwrap()[&KEY], 3);
+}
+
+#[test]
+fn late_split_founds_a_child_that_continues_from_its_log() {
+    let (mut cluster, _root) = one_group();
+    miss_split(&mut cluster);
+    cluster.start_store(LATE).unwrap();
+
+    run_without(&mut cluster, CHILD, |cluster| {
+        late_range_end(cluster, CHILD).is_some()
+    });
+    assert_eq!(cluster.stores[&LATE].rows().unwrap()[&KEY], 2);
+
+    cluster.check().unwrap();
+    let child = cluster.stores[&LATE].replicas[&CHILD].raw.store();
+    assert_eq!(child.log_range().start, 2);
+}
+
+/// The parent's snapshot has only the lower half. The old rows of the upper half must not remain.
+#[test]
+fn snapshot_of_parent_deletes_the_rows_of_a_missed_split() {
+    let (mut cluster, _root) = one_group();
+    miss_split(&mut cluster);
+    cluster.put(0..3 * KEPT_ENTRIES, 4).unwrap();
+    cluster.start_store(LATE).unwrap();
+
+    run_without(&mut cluster, CHILD, |cluster| {
+        late_range_end(cluster, PARENT) == Some(CHILD)
+    });
+
+    assert_eq!(late_range_end(&cluster, CHILD), None);
+    assert!(!cluster.stores[&LATE].rows().unwrap().contains_key(&KEY));
+    cluster.check().unwrap();
+}
+
+#[test]
+fn late_split_skips_a_child_that_has_moved_away() {
+    let (mut cluster, _root) = one_group();
+    miss_split(&mut cluster);
+    cluster.move_group(CHILD, &[1, 2, 4]).unwrap();
+    cluster.start_store(LATE).unwrap();
+    let late_store = cluster.stores.get_mut(&LATE).unwrap();
+    late_store.destroy(CHILD, LATE).unwrap();
+
+    let has_split = |cluster: &mut Cluster| late_range_end(cluster, PARENT) == Some(CHILD);
+    cluster.run_until(has_split).unwrap();
+
+    assert_eq!(late_range_end(&cluster, CHILD), None);
+    cluster.check().unwrap();
+}
+
+#[test]
+fn destroyed_replica_stays_away_until_its_group_returns_under_a_new_id() {
+    let (mut cluster, _root) = one_group();
+    cluster.move_group(PARENT, &[1, 2, 4]).unwrap();
+    cluster.stores.remove(&LATE);
+    cluster.start_store(LATE).unwrap();
+
+    let store = cluster.stores.get_mut(&LATE).unwrap();
+    store.receive(heartbeat(PARENT, LATE)).unwrap();
+    assert!(store.replicas.is_empty());
+    assert_eq!(store.rows().unwrap(), BTreeMap::new());
+
+    cluster.move_group(PARENT, &[1, 3, 4]).unwrap();
+    let store = cluster.stores.get_mut(&LATE).unwrap();
+    assert!(store.replicas[&PARENT].id() > LATE);
+
+    // A late repetition of the first destruction must not hit the new replica.
+    store.destroy(PARENT, LATE).unwrap();
+    cluster.check().unwrap();
+}
+
+#[test]
+fn put_that_follows_a_split_in_the_log_of_the_parent_is_not_applied() {
+    let (mut cluster, _root) = one_group();
+
+    cluster.propose(KEY, Command::Split { key: CHILD });
+    cluster.propose(KEY, Command::Put { key: KEY, value: 2 });
+    cluster
+        .run_until(|cluster| cluster.try_split(CHILD))
+        .unwrap();
+
+    cluster.check().unwrap();
+}
+
+/// The store has written a received snapshot, and a crash has prevented its restore.
+#[test]
+fn start_completes_an_interrupted_restore() {
+    let (mut cluster, _root) = one_group();
+    let storage = cluster.stores[&LATE].replicas[&PARENT].raw.store();
+    let data = [END, 100, 1, KEY, 1].map(u64::to_be_bytes).concat();
+    let index = storage.applied_index();
+    storage
+        .create_snapshot(index, &storage.conf_state(), &data)
+        .unwrap();
+    storage.batch().delete_range("rows", ..).write().unwrap();
+
+    cluster.stores.remove(&LATE);
+    cluster.start_store(LATE).unwrap();
+
+    assert_eq!(cluster.stores[&LATE].rows().unwrap(), cluster.acknowledged);
+}
