@@ -58,7 +58,11 @@ fn write_docs_module() -> io::Result<()> {
         fs::write(Path::new(&out).join(&copy), with_rustdoc_links(page)?)?;
         io::Result::Ok(format!("#[doc = include_str!({copy:?})]\n"))
     };
-    let mut code = attribute("README.md")? + &attribute("SUMMARY.md")? + "pub mod docs {\n";
+
+    // The first paragraph is the module's summary on the first page.
+    let mut code =
+        String::from("/// The book: guides, operations, reference and internals.\n///\n");
+    code += &(attribute("README.md")? + &attribute("SUMMARY.md")? + "pub mod docs {\n");
     for line in fs::read_to_string("docs/SUMMARY.md")?.lines() {
         if let Some((_, page, _)) = split_at_link(line)
             && page.starts_with("store/")

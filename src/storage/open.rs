@@ -182,6 +182,7 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// As [`RaftStore::create`].
+    #[doc(alias = "new")]
     pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, Expected::New)
     }

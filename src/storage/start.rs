@@ -86,7 +86,7 @@ impl RaftMachineStorage {
     ///
     /// Otherwise as [`wait_until_durable`](Self::wait_until_durable) and
     /// [`read_entries`](Self::read_entries).
-    #[doc(alias = "RawNode", alias = "restart")]
+    #[doc(alias("RawNode", "restart"))]
     pub fn start_node(
         self,
         config: &Config,

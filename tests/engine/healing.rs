@@ -14,9 +14,10 @@ use raft::eraftpb::Entry;
 use raft_rocks::internal::record::{self, LastIndex};
 use raft_rocks::internal::{Reason, ScrubPosition};
 use raft_rocks::keys::{self, Meta};
+use raft_rocks::repair::{EntryId, SuppliedEntries};
 use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::tools::{HealError, Locked};
-use raft_rocks::{EntryId, Error, RaftStore, StoreOptions, SuppliedEntries};
+use raft_rocks::{Error, RaftStore, StoreOptions};
 use raft_rocks_testkit::{Effort, Records, brief_and_thorough};
 
 const GROUP: u64 = 7;

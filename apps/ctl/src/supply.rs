@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_rocks::SuppliedEntries;
+use raft_rocks::repair::SuppliedEntries;
 
 /// The entries that repair a group.
 pub struct Supply {

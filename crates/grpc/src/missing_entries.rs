@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raft_rocks::repair::{EntryId, SuppliedEntries};
 use raft_rocks::tools::{CorruptEntries, HealError};
-use raft_rocks::{EntryId, SuppliedEntries};
 use tokio::time::{Instant, timeout};
 
 use crate::client::AdminClient;

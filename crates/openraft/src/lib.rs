@@ -117,6 +117,9 @@
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
 
+// On docs.rs, each item shows the features that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 #[cfg(not(any(feature = "openraft-0-9", feature = "openraft-0-10")))]
 compile_error!(
     "no version of openraft is selected; enable the feature openraft-0-9 or openraft-0-10"

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use raft_rocks::{EntrySupplier, RaftStore};
+use raft_rocks::RaftStore;
+use raft_rocks::repair::EntrySupplier;
 use raft_rocks_grpc::proto::admin_server::{Admin, AdminServer};
 use raft_rocks_grpc::proto::{
     AddRequest, BackupPart, Empty, EntriesRequest, EntriesResponse, MemberNumber, SnapshotResponse,
