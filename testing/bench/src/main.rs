@@ -11,7 +11,9 @@ mod commands;
 mod compression;
 mod contenders;
 mod entries;
+mod heap;
 mod logs;
+mod memory;
 mod outcome;
 mod report;
 mod rows;
@@ -29,12 +31,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::args::{CompareArgs, SoakArgs, TurnArgs};
-
-/// The benchmark uses jemalloc, as TiKV does. Contenders with a writer thread free memory that
-/// other threads have allocated, which causes lock contention in glibc's allocator.
-#[cfg(not(feature = "system-allocator"))]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Measures raft-rocks and its peers on this machine.
 #[derive(Parser)]
@@ -59,6 +55,8 @@ enum Command {
     Commands(commands::CommandsArgs),
     /// Compares the CPU time and written bytes of a RowMachine with those of a tuned RocksDB
     Rows(rows::RowsArgs),
+    /// Measures the memory of a restart, of the indexes of rows, and of asynchronous reads
+    Memory(memory::MemoryArgs),
     /// Measures appends with and without compressed entries
     Compression(TurnArgs),
     /// Measures appends on a busy disk, with the WALs there and on a second disk
@@ -75,6 +73,9 @@ enum Command {
     /// Runs one contender of `steady` once
     #[command(hide = true)]
     SteadyRun(steady::RunArgs),
+    /// Measures one case of `memory`
+    #[command(hide = true)]
+    MemoryRun(memory::RunArgs),
     /// Runs one load of scripts/instructions
     #[command(hide = true)]
     Child(child::Task),
@@ -86,11 +87,13 @@ fn main() -> ExitCode {
         Command::Publish { results } => summary::publish(&results),
         Command::Commands(args) => commands::run(&args),
         Command::Rows(args) => rows::run(&args),
+        Command::Memory(args) => memory::run(&args),
         Command::Compression(args) => compression::run(&args),
         Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),
         Command::SteadyRun(args) => steady::run(&args),
+        Command::MemoryRun(args) => memory::measure(&args),
         Command::Child(task) => child::run(&task),
     };
 
