@@ -10,6 +10,7 @@
 pub(crate) mod async_fetch;
 pub(crate) mod batch;
 pub(crate) mod entry_cache;
+pub(crate) mod fetch_result;
 pub(crate) mod group_commit;
 pub(crate) mod group_state;
 pub(crate) mod metadata;

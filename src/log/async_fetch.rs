@@ -8,12 +8,14 @@
 //! 3. The application lets raft-rs repeat the read, which now takes the fetched entries.
 //!
 //! If a fetch fails, the repeated read is made synchronously, so that its caller sees any error.
+//! The same holds if the [`FetchResult`] has been freed, so that each read is deferred only once.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Weak};
 use std::thread;
 
 use parking_lot::Mutex;
@@ -21,6 +23,8 @@ use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 
 use crate::error::Result;
+use crate::log::entry_cache::budget::CacheBudget;
+use crate::log::fetch_result::FetchResult;
 use crate::log::raft_log::RaftLog;
 use crate::thread::{join, spawn};
 
@@ -34,8 +38,12 @@ const FETCHES_MAX: usize = 16;
 /// oldest read is forgotten; [`Fetch`] explains why that is harmless.
 const FETCH_WAITERS_MAX: usize = 16;
 
+/// The lowest limit for the results of a store. It lets a store with a small entry cache, or with
+/// none, keep a few messages of the usual size.
+const RESULT_BYTES_MIN: usize = 4 << 20;
+
 /// Work for the fetching thread.
-pub(crate) enum Job {
+enum Job {
     Run(Box<dyn FnOnce() + Send>),
     Stop,
 }
@@ -44,10 +52,14 @@ pub(crate) enum Job {
 pub(crate) struct Fetcher {
     jobs: Sender<Job>,
     thread: Option<thread::JoinHandle<()>>,
+    /// Limits the results of all groups. It is not the budget of the entry caches, because a
+    /// catch-up would then evict the entries that the other followers need next.
+    budget: Arc<CacheBudget>,
 }
 
 impl Fetcher {
-    pub(crate) fn start() -> Result<Self> {
+    /// Starts the thread. Its results may take as much memory as the store's entry cache.
+    pub(crate) fn start(entry_cache_bytes: usize) -> Result<Self> {
         let (jobs, receiver) = mpsc::channel::<Job>();
         let thread = spawn("raft-rocks-fetch", move || {
             while let Ok(Job::Run(job)) = receiver.recv() {
@@ -58,12 +70,14 @@ impl Fetcher {
         Ok(Fetcher {
             jobs,
             thread: Some(thread),
+            budget: Arc::new(CacheBudget::new(entry_cache_bytes.max(RESULT_BYTES_MIN))),
         })
     }
 
-    /// Returns a sender through which a group passes its jobs to the thread.
-    pub(crate) fn jobs(&self) -> Sender<Job> {
-        self.jobs.clone()
+    /// Returns the memory of the results that no read has taken yet.
+    #[cfg(feature = "internal")]
+    pub(crate) fn result_bytes(&self) -> usize {
+        self.budget.used()
     }
 }
 
@@ -92,11 +106,12 @@ pub(crate) type OnFetched = dyn Fn(GetEntriesContext) + Send + Sync;
 ///
 /// Invariants:
 /// 1. A fetch reports the contexts it keeps exactly once, after its outcome is available.
-/// 2. The entries of a fetch serve one read, if their terms are still those of the log.
+/// 2. The entries of a fetch serve one read, unless they are freed or no longer in the log.
 /// 3. There are at most [`FETCHES_MAX`] fetches. While all run, other reads are synchronous.
 pub(crate) struct Fetches {
     fetches: Mutex<VecDeque<Fetch>>,
     jobs: Sender<Job>,
+    budget: Arc<CacheBudget>,
     on_fetched: Arc<OnFetched>,
 }
 
@@ -109,13 +124,27 @@ struct Fetch {
     low: u64,
     /// The contexts of the deferred reads, oldest first.
     contexts: VecDeque<GetEntriesContext>,
-    /// [`FetchOutcome::Deferred`] while the fetch runs.
-    outcome: FetchOutcome,
+    state: FetchState,
+}
+
+enum FetchState {
+    Running,
+    Complete(Arc<FetchResult>),
+    /// The entries could not be read, or are larger than the whole budget.
+    Failed,
 }
 
 impl Fetch {
     fn is_running(&self) -> bool {
-        matches!(self.outcome, FetchOutcome::Deferred)
+        matches!(self.state, FetchState::Running)
+    }
+
+    /// Returns the entries, unless the fetch has none or they have been freed.
+    fn into_entries(self) -> Option<Vec<Entry>> {
+        match self.state {
+            FetchState::Complete(result) => result.take(),
+            FetchState::Running | FetchState::Failed => None,
+        }
     }
 
     /// Adds the context of a deferred read, and drops the oldest one if there are too many.
@@ -133,16 +162,17 @@ pub(crate) enum FetchOutcome {
     Entries(Vec<Entry>),
     /// A fetch is running, and will pass the context to the [`OnFetched`] callback.
     Deferred,
-    /// The caller has to read the entries itself, because the fetch has failed or too many fetches
-    /// are running.
+    /// The caller has to read the entries itself, because the fetch has failed, its result has been
+    /// freed, or too many fetches are running.
     ReadSynchronously,
 }
 
 impl Fetches {
-    pub(crate) fn new(jobs: Sender<Job>, on_fetched: Arc<OnFetched>) -> Arc<Self> {
+    pub(crate) fn new(fetcher: &Fetcher, on_fetched: Arc<OnFetched>) -> Arc<Self> {
         Arc::new(Fetches {
             fetches: Mutex::new(VecDeque::new()),
-            jobs,
+            jobs: fetcher.jobs.clone(),
+            budget: Arc::clone(&fetcher.budget),
             on_fetched,
         })
     }
@@ -170,8 +200,8 @@ impl Fetches {
                 fetch.add_context(context);
                 return FetchOutcome::Deferred;
             }
-            return match fetches.remove(position) {
-                Some(fetch) => fetch.outcome,
+            return match fetches.remove(position).and_then(Fetch::into_entries) {
+                Some(entries) => FetchOutcome::Entries(entries),
                 None => FetchOutcome::ReadSynchronously,
             };
         }
@@ -187,41 +217,61 @@ impl Fetches {
         fetches.push_back(Fetch {
             low,
             contexts: VecDeque::from([context]),
-            outcome: FetchOutcome::Deferred,
+            state: FetchState::Running,
         });
         drop(fetches);
 
-        self.start(Arc::downgrade(log), low, high, max_size);
+        self.start(log, low, high, max_size);
         FetchOutcome::Deferred
     }
 
-    /// Sends the job of a new fetch to the fetching thread. The job discards any error, because the
-    /// read is then repeated synchronously.
-    fn start(self: &Arc<Self>, log: Weak<RaftLog>, low: u64, high: u64, max_size: Option<u64>) {
+    /// Sends the job of a new fetch to the fetching thread.
+    fn start(self: &Arc<Self>, log: &Arc<RaftLog>, low: u64, high: u64, max_size: Option<u64>) {
+        let leader_term = log.state(|state| state.hard_state.term);
+        let log = Arc::downgrade(log);
         let fetches = Arc::clone(self);
         let job = move || {
-            let fetched = log.upgrade().map(|log| log.fetch(low, high, max_size));
-            fetches.end(low, fetched.and_then(Result::ok));
+            let state = match log.upgrade() {
+                Some(log) => fetches.run(&log, low..high, max_size, leader_term),
+                None => FetchState::Failed,
+            };
+            fetches.end(low, state);
         };
 
         if self.jobs.send(Job::Run(Box::new(job))).is_err() {
             // The store is being dropped.
-            self.end(low, None);
+            self.end(low, FetchState::Failed);
         }
     }
 
+    /// Reads the entries of a fetch. Discards any error, because the read is then repeated
+    /// synchronously.
+    fn run(
+        &self,
+        log: &RaftLog,
+        indexes: Range<u64>,
+        max_size: Option<u64>,
+        leader_term: u64,
+    ) -> FetchState {
+        let Ok(entries) = log.fetch(indexes.start, indexes.end, max_size) else {
+            return FetchState::Failed;
+        };
+        let Some(result) = FetchResult::new(entries, leader_term, &self.budget) else {
+            return FetchState::Failed;
+        };
+
+        log.watch_result(&result);
+        FetchState::Complete(result)
+    }
+
     /// Stores the outcome of the fetch from `low` on, and reports its contexts to the application.
-    /// `entries` is `None` if the fetch has failed.
-    fn end(&self, low: u64, entries: Option<Vec<Entry>>) {
+    fn end(&self, low: u64, state: FetchState) {
         let mut fetches = self.fetches.lock();
         let Some(fetch) = fetches.iter_mut().find(|fetch| fetch.low == low) else {
             return;
         };
 
-        fetch.outcome = match entries {
-            Some(entries) => FetchOutcome::Entries(entries),
-            None => FetchOutcome::ReadSynchronously,
-        };
+        fetch.state = state;
         let contexts = std::mem::take(&mut fetch.contexts);
         drop(fetches);
 

@@ -51,6 +51,15 @@ impl RaftStore {
         self.inner.commits.allow_syncs_through(writes);
     }
 
+    /// Returns the memory of the entries that asynchronous reads have loaded, and that no read has
+    /// taken yet. For tests.
+    pub fn fetched_bytes(&self) -> usize {
+        match &*self.inner.fetcher.lock() {
+            Some(fetcher) => fetcher.result_bytes(),
+            None => 0,
+        }
+    }
+
     /// Checks a part of the SST files for corruption: reads about `bytes_max` bytes at `from`,
     /// while RocksDB compares each block with its checksum.
     ///

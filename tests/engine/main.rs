@@ -30,6 +30,7 @@ mod directories;
 mod errors;
 mod events;
 mod families;
+mod fetch_memory;
 mod foundings;
 mod fsync;
 mod group_commit;

@@ -3,6 +3,9 @@
 //! The budget *counts* the bytes of each cached chunk, and gives the chunk a *position* that tells
 //! its age. It keeps a list of the caches, ordered by the position of their oldest chunks. When the
 //! limit is exceeded, a *trim* lets the first caches of that list evict their oldest chunks.
+//!
+//! A store has a second budget for the results of asynchronous fetches. There, each result acts as
+//! a cache with a single chunk.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -20,7 +23,7 @@ const SLACK_BYTES_MAX: usize = 16 << 10;
 
 /// The owner of a cache, which knows how to lock it.
 pub(crate) trait CacheOwner: Send + Sync {
-    /// Calls [`EntryCache::shrink`](super::EntryCache::shrink).
+    /// Evicts the oldest chunks, as [`EntryCache::shrink`](super::EntryCache::shrink) does.
     fn shrink_cache(&self);
 }
 
@@ -80,7 +83,7 @@ impl CacheBudget {
     }
 
     /// Returns the bytes of all counted chunks.
-    pub(super) fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
@@ -98,7 +101,7 @@ impl CacheBudget {
     }
 
     /// Counts a chunk and returns its position, or `None` if it is larger than the whole budget.
-    pub(super) fn add(&self, bytes: usize) -> Option<u64> {
+    pub(crate) fn add(&self, bytes: usize) -> Option<u64> {
         if bytes > self.bytes_max {
             return None;
         }
@@ -113,17 +116,17 @@ impl CacheBudget {
     }
 
     /// Stops counting chunks of this total size.
-    pub(super) fn release(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Adds a cache to the list, at the position of its oldest counted chunk.
-    pub(super) fn list(&self, position: u64, owner: &Weak<dyn CacheOwner>) {
+    pub(crate) fn list(&self, position: u64, owner: &Weak<dyn CacheOwner>) {
         self.caches.lock().insert(position, Weak::clone(owner));
     }
 
     /// Removes the cache that is listed at `position`.
-    pub(super) fn unlist(&self, position: u64) {
+    pub(crate) fn unlist(&self, position: u64) {
         self.caches.lock().remove(&position);
     }
 

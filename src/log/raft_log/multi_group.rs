@@ -326,6 +326,7 @@ impl LockedGroup<'_> {
     fn mark_destroyed(&self, memory: &mut LogMemory) {
         self.log.destroyed.store(true, Ordering::Release);
         memory.cache.clear();
+        memory.fetch_results.free_all();
     }
 }
 

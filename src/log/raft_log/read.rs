@@ -5,6 +5,7 @@
 //! have replaced them meanwhile.
 
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 
 use parking_lot::RwLockReadGuard;
 use raft::eraftpb::Entry;
@@ -14,6 +15,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
 use crate::log::entry_cache::EntryCache;
+use crate::log::fetch_result::FetchResult;
 use crate::log::term_index::TermIndex;
 use crate::metrics;
 use crate::rocks::records::entries::Caching;
@@ -94,6 +96,15 @@ impl RaftLog {
             return Ok(Some(fetched.entries));
         }
         Ok(None)
+    }
+
+    /// Frees the result of an asynchronous fetch as soon as a write makes it useless.
+    pub(crate) fn watch_result(&self, result: &Arc<FetchResult>) {
+        let memory = &mut *self.shared.memory.write();
+        match self.check_alive() {
+            Ok(()) => memory.fetch_results.add(result, &memory.state),
+            Err(_) => result.free(),
+        }
     }
 
     /// Answers a read from `entries`, which an asynchronous fetch has read from `low` on. Applies
