@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use rocksdb::{
-    BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, MemtableFactory, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, MemtableFactory,
+    SliceTransform,
 };
 
 use crate::config::{
@@ -23,6 +24,15 @@ pub(super) const BLOCK_LEN: usize = 16 << 10;
 /// of each flushed memtable to the kernel, and the next one paid a page fault for each of these
 /// pages.
 const ARENA_BLOCK_LEN_MAX: usize = 64 << 10;
+
+/// An index stores every 16th key in full, and the others without the prefix that they share with
+/// the previous key. By default it stores all in full: 104 MiB for 400 MiB of rows with long paths.
+const INDEX_RESTART_INTERVAL: i32 = 16;
+
+/// The size of the partitions of an application's index. The top level of the index stays outside
+/// the block cache, and has a key for each partition. With RocksDB's default of 4 KiB, keys of
+/// 1 KiB would leave a quarter of the index there.
+const INDEX_PARTITION_LEN: usize = 16 << 10;
 
 /// The bits per key in the Bloom filter of an SST file, for about 1 % of false positives.
 const FILTER_BITS: f64 = 10.0;
@@ -153,6 +163,7 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
 fn sst_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
     let mut sst = BlockBasedOptions::default();
     sst.set_block_cache(cache.rocks());
+    sst.set_index_block_restart_interval(INDEX_RESTART_INTERVAL);
 
     let has_filter_per_block = false;
     match family {
@@ -167,9 +178,26 @@ fn sst_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
         }
         // The application's families keep the small default blocks, because each lookup of a key
         // reads a whole block.
-        _ => sst.set_bloom_filter(FILTER_BITS, has_filter_per_block),
+        _ => {
+            sst.set_bloom_filter(FILTER_BITS, has_filter_per_block);
+            partition_index(&mut sst);
+        }
     }
     sst
+}
+
+/// Splits the index of each new SST file into partitions, which RocksDB keeps in the block cache.
+/// The cache then bounds the indexes, whatever keys the application has.
+///
+/// Three related settings stay off:
+/// - Partitioned filters slowed lookups by 18 %, and a corrupt one makes its file unreadable.
+/// - `cache_index_and_filter_blocks` would cache whole filters, and the whole indexes of older
+///   files. If such a block exceeds a shard of the cache, each lookup reads it again.
+/// - The store's own families have no partitions. Their indexes are small, and their long reads
+///   bypass the cache, so each of these would have to read a partition too.
+fn partition_index(sst: &mut BlockBasedOptions) {
+    sst.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    sst.set_metadata_block_size(INDEX_PARTITION_LEN);
 }
 
 /// Returns the options of an application's family. Applications mostly look up single keys, which

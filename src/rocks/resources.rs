@@ -9,7 +9,8 @@ use crate::config::{OPEN_FILES_MIN, StoreOptions};
 use crate::error::open_files_limit;
 use crate::memory::BlockCache;
 
-/// The most open files by default. Each open SST file also keeps its index and filter in memory.
+/// The most open files by default. Each open SST file also keeps its filter in memory, and its
+/// index or the top level of it.
 const OPEN_FILES_MAX: usize = 512;
 
 /// The most families of an application that get compaction threads of their own.

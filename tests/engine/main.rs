@@ -35,6 +35,7 @@ mod foundings;
 mod fsync;
 mod group_commit;
 mod healing;
+mod indexes;
 mod log_scripts;
 mod manifest;
 mod metadata;

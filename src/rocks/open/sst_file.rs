@@ -9,6 +9,9 @@
 //! footer  checksum type: 1 | 3e 00 7a 00 | checksum: 4 | salt: 4 | length of the metaindex: 4
 //!         | zeros: 24 | format: 4 | magic number: 8
 //! ```
+//! In the application's families, the index only lists the *partitions* of the real index, which
+//! directly precede it.
+//!
 //! Integers are little-endian. The source is RocksDB's `table/format.cc`, for the formats 6 and 7.
 
 use std::collections::BTreeMap;
@@ -21,6 +24,7 @@ use byteorder::{ByteOrder, LittleEndian};
 
 use super::version_edit::{Input, LiveSst};
 use crate::error::{Error, Result};
+use crate::format::compression;
 
 pub(super) const FOOTER_LEN: usize = 53;
 /// The place of the footer's own checksum, which is computed with zeros in this place.
@@ -35,6 +39,11 @@ const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0, 0x7a, 0];
 const XXH3: u8 = 4;
 /// The newest format that the supported versions of RocksDB read.
 const FORMAT_MAX: u32 = 7;
+/// The compression types of the blocks that a store writes.
+const UNCOMPRESSED: u8 = 0;
+const LZ4: u8 = 4;
+/// The type of an index with partitions, as the properties record it.
+const PARTITIONED_INDEX: [u8; 4] = 2_u32.to_le_bytes();
 
 /// An SST file as it is on the disk.
 pub(super) struct SstFile {
@@ -200,43 +209,137 @@ impl Footer {
     }
 }
 
-/// Verifies the metaindex and the blocks that it lists. Returns the origin in the properties block.
+/// The place of a block in its file, without the trailer.
+#[derive(Clone, Copy)]
+struct BlockHandle {
+    offset: u64,
+    len: u64,
+}
+
+impl BlockHandle {
+    fn parse(input: &mut Input<'_>) -> Option<BlockHandle> {
+        let offset = input.varint()?;
+        let len = input.varint()?;
+        Some(BlockHandle { offset, len })
+    }
+
+    /// Returns the offset of the next block.
+    fn end(self) -> Option<u64> {
+        self.offset.checked_add(self.len)?.checked_add(TRAILER_LEN)
+    }
+}
+
+/// A block with a valid checksum.
+struct Block {
+    content: Vec<u8>,
+    compression: u8,
+}
+
+/// Verifies the metaindex, the blocks that it lists, and the partitions of the index. Returns the
+/// origin in the properties block.
 fn verify_meta_blocks(
     footer: &Footer,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
 ) -> std::result::Result<Option<Origin>, Fault> {
-    let mut read_block = |offset: u64, len: u64| {
-        let mut bytes = read(offset, len.checked_add(TRAILER_LEN)?)?;
-        let (content, stored_checksum) = bytes.split_last_chunk()?;
-        if checksum(content, footer.salt, offset)? != u32::from_le_bytes(*stored_checksum) {
+    let mut read_block = |BlockHandle { offset, len }| {
+        let mut content = read(offset, len.checked_add(TRAILER_LEN)?)?;
+        let (checked_bytes, stored_checksum) = content.split_last_chunk()?;
+        if checksum(checked_bytes, footer.salt, offset)? != u32::from_le_bytes(*stored_checksum) {
             return None;
         }
-        bytes.truncate(len as usize);
-        Some(bytes)
+
+        let compression = *checked_bytes.last()?;
+        content.truncate(len as usize);
+        Some(Block {
+            content,
+            compression,
+        })
     };
 
-    let metaindex_offset = footer
-        .offset
-        .checked_sub(footer.metaindex_len + TRAILER_LEN)
-        .ok_or(Fault::Block)?;
-    let metaindex = read_block(metaindex_offset, footer.metaindex_len).ok_or(Fault::Block)?;
+    let len = footer.metaindex_len;
+    let offset = footer.offset.checked_sub(len + TRAILER_LEN);
+    let offset = offset.ok_or(Fault::Block)?;
+    let metaindex = read_block(BlockHandle { offset, len }).ok_or(Fault::Block)?;
 
     let mut origin = None;
-    for (name, mut handle) in parse_block(&metaindex).ok_or(Fault::Block)? {
+    let mut index = None;
+    let mut is_partitioned = false;
+    for (name, mut handle) in parse_block(&metaindex.content).ok_or(Fault::Block)? {
         // A corrupt filter is no reason to refuse the store, because RocksDB works without it.
         if name.starts_with(b"fullfilter.") {
             continue;
         }
 
-        // A block handle consists of the offset and the length of the block.
-        let offset = handle.varint().ok_or(Fault::Block)?;
-        let len = handle.varint().ok_or(Fault::Block)?;
-        let block = read_block(offset, len).ok_or(Fault::Block)?;
+        let handle = BlockHandle::parse(&mut handle).ok_or(Fault::Block)?;
+        let block = read_block(handle).ok_or(Fault::Block)?;
         if name == b"rocksdb.properties" {
-            origin = origin_of(&block);
+            origin = origin_of(&block.content);
+            is_partitioned = has_partitioned_index(&block.content);
+        } else if name == b"rocksdb.index" {
+            index = Some(block);
+        }
+    }
+
+    if is_partitioned && let Some(index) = index {
+        for partition in partitions_of(index).ok_or(Fault::Block)? {
+            read_block(partition).ok_or(Fault::Block)?;
         }
     }
     Ok(origin)
+}
+
+/// Returns the partitions that the top level of an index lists, or `None` if it is invalid. Returns
+/// no partition if another program has chosen a compression that only RocksDB can reverse.
+fn partitions_of(index: Block) -> Option<Vec<BlockHandle>> {
+    let content = match index.compression {
+        UNCOMPRESSED => index.content,
+        LZ4 => decompress(&index.content)?,
+        _ => return Some(Vec::new()),
+    };
+
+    let mut input = rows_of(&content)?;
+    let mut partitions: Vec<BlockHandle> = Vec::new();
+    while !input.is_empty() {
+        // Unlike the rows of other blocks, those of an index do not state their value's length.
+        let prefix_len = input.varint()?;
+        let suffix_len = input.varint()?;
+        input.take(suffix_len)?;
+
+        // A row that omits a prefix of its key also omits the offset, and has only the change of
+        // the length (`IndexValue::EncodeTo`).
+        let partition = if prefix_len == 0 {
+            BlockHandle::parse(&mut input)?
+        } else {
+            let previous = partitions.last()?;
+            let change = decode_signed(input.varint()?);
+            BlockHandle {
+                offset: previous.end()?,
+                len: previous.len.checked_add_signed(change)?,
+            }
+        };
+
+        // Refuse overlaps, with which a small file could cause any amount of reading.
+        if let Some(previous) = partitions.last()
+            && partition.offset < previous.end()?
+        {
+            return None;
+        }
+        partitions.push(partition);
+    }
+    Some(partitions)
+}
+
+/// Decodes a signed varint, whose lowest bit is the sign ("zigzag").
+fn decode_signed(number: u64) -> i64 {
+    let half = (number >> 1) as i64;
+    if number & 1 == 0 { half } else { -half - 1 }
+}
+
+/// Decompresses a block, which consists of its original length as a varint and an LZ4 block.
+fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
+    let mut input = Input::new(compressed);
+    let len = u32::try_from(input.varint()?).ok()?;
+    compression::decompress(&[&len.to_le_bytes(), input.rest].concat())
 }
 
 /// Returns RocksDB's default checksum for the `bytes` at `offset`, or `None` if they are empty.
@@ -253,8 +356,8 @@ pub(super) fn checksum(bytes: &[u8], salt: u32, offset: u64) -> Option<u32> {
     Some(content_checksum.wrapping_add(salt ^ position))
 }
 
-/// Returns the keys and values of a block (`table/block_based/block_builder.cc`).
-fn parse_block(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
+/// Returns the encoded rows of a block (`table/block_based/block_builder.cc`).
+fn rows_of(block: &[u8]) -> Option<Input<'_>> {
     // A block ends with the offsets of its restart points, which only a binary search needs, and
     // with their count. The four high bits of the count are flags.
     let (content, count_and_flags) = block.split_last_chunk()?;
@@ -262,8 +365,12 @@ fn parse_block(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
     let rows_len = content
         .len()
         .checked_sub(size_of::<u32>() * restart_count)?;
+    Some(Input::new(content.get(..rows_len)?))
+}
 
-    let mut input = Input::new(content.get(..rows_len)?);
+/// Returns the keys and values of a block that is not an index.
+fn parse_block(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
+    let mut input = rows_of(block)?;
     let mut key = Vec::new();
     let mut rows = BTreeMap::new();
     while !input.is_empty() {
@@ -277,6 +384,19 @@ fn parse_block(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
         rows.insert(key.clone(), Input::new(input.take(value_len)?));
     }
     Some(rows)
+}
+
+/// Returns whether a properties block records a partitioned index in the encoding that
+/// [`partitions_of`] reads.
+fn has_partitioned_index(properties: &[u8]) -> bool {
+    let rows = parse_block(properties).unwrap_or_default();
+    let has = |name: &str, expected: &[u8]| {
+        let value = rows.get(name.as_bytes());
+        value.is_some_and(|value| value.rest == expected)
+    };
+
+    has("rocksdb.block.based.table.index.type", &PARTITIONED_INDEX)
+        && has("rocksdb.index.value.is.delta.encoded", &[1])
 }
 
 /// Returns the origin that a properties block records, if any.
