@@ -12,7 +12,8 @@ use std::sync::mpsc::{Sender, channel};
 use raft_rocks::raft::eraftpb::{ConfState, Entry, EntryType, Message};
 use raft_rocks::raft::{Config, RawNode, StateRole};
 use raft_rocks::{
-    CatchUps, RaftMachineStorage, SnapshotRequest, StoreOptions, apply_conf_change, raft_config,
+    CatchUps, RaftMachineStorage, SnapshotRequest, StateIndex, StoreOptions, apply_conf_change,
+    raft_config,
 };
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -61,7 +62,7 @@ impl Node {
         // Data in memory continues from the snapshot, and raft-rs returns the later entries again.
         let (counters, index) = restore(&storage)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = storage.start_node(config, index, &logger)?;
+        let raw = storage.start_node(config, StateIndex::Memory(index), &logger)?;
 
         Ok(Node {
             members: raw.store().conf_state(),

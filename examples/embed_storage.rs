@@ -14,7 +14,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use raft_rocks::raft::eraftpb::MessageType;
 use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message};
 use raft_rocks::raft::{RawNode, StateRole};
-use raft_rocks::{CatchUps, RaftMachineStorage, StoreOptions, apply_conf_change, raft_config};
+use raft_rocks::{
+    CatchUps, RaftMachineStorage, StateIndex, StoreOptions, apply_conf_change, raft_config,
+};
 use tempfile::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -70,7 +72,8 @@ impl Node {
         // Obligation 4, applied index: the node continues where the restored state ends.
         let state = State::restore(&storage)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = storage.start_node(&raft_config(id), state.index, &logger)?;
+        let index = StateIndex::Memory(state.index);
+        let raw = storage.start_node(&raft_config(id), index, &logger)?;
 
         let catch_ups = CatchUps::default();
         Ok(Node {

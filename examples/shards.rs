@@ -23,7 +23,8 @@ use raft_rocks::raft::eraftpb::{
 use raft_rocks::raft::{RawNode, Ready, StateRole};
 use raft_rocks::{
     Batch, CatchUps, ErrorKind, PinnedGroup, RaftMachineStorage, RaftStore, SnapshotReader,
-    SnapshotRequest, StagedSnapshot, StoreBatch, StoreOptions, apply_conf_change, raft_config,
+    SnapshotRequest, StagedSnapshot, StateIndex, StoreBatch, StoreOptions, apply_conf_change,
+    raft_config,
 };
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -155,10 +156,9 @@ impl Store {
         // A crash may have interrupted a restore.
         restore(&storage)?;
 
-        let applied = storage.applied_index();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let replica = Replica {
-            raw: storage.start_node(&raft_config(id), applied, &logger)?,
+            raw: storage.start_node(&raft_config(id), StateIndex::Store, &logger)?,
             keys: group..end,
             incoming: None,
             catch_ups: CatchUps::default(),
@@ -226,7 +226,7 @@ impl Store {
         io::copy(&mut data, &mut file)?;
         let file = file.finish()?;
 
-        // raft-rs ignores a snapshot that the replica does not need. The drop then deletes the file.
+        // raft-rs ignores a snapshot that the replica does not need, whose file is then deleted.
         replica.raw.step(message)?;
         if replica.raw.snap().is_some() {
             replica.incoming = Some(Incoming { file, end });
@@ -480,8 +480,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes the next change that brings the members to these stores: it adds a learner, promotes
-    /// it after its snapshot, and then removes a voter. Returns whether the members have arrived.
+    /// Proposes the next change that brings the members to these stores: it adds a learner,
+    /// promotes it after its snapshot, and removes a voter. Returns whether the move is complete.
     pub fn move_to(&mut self, stores: &[u64]) -> bool {
         // raft-rs would drop a change without an error.
         let raft = &self.raw.raft;

@@ -65,7 +65,7 @@ fn main() -> Result<()> {
     let logger = &logger;
     #[cfg(feature = "jopemachine")]
     let logger = std::sync::Arc::new(raft::logger::Slogger { slog: logger });
-    let mut node = storage.clone().start_node(&config, storage.applied_index(), logger)?;
+    let mut node = storage.clone().start_node(&config, raft_rocks::StateIndex::Store, logger)?;
     node.campaign()?;
     loop {
         let index = node.raft.raft_log.last_index() + 1;

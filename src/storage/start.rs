@@ -9,6 +9,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::log::batch::{Rewind, Write};
 use crate::log::group_state::GroupState;
+use crate::log::raft_log::RaftLog;
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
@@ -52,35 +53,43 @@ pub fn raft_config(id: u64) -> Config {
     }
 }
 
+/// The place of a state machine's data, and the last entry that it contains at a
+/// [start](RaftMachineStorage::start_node).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateIndex {
+    /// The state is in memory, and has just restored the stored snapshot, which has this
+    /// [index](crate::SnapshotReader::index). On a node without a snapshot, it is empty and has 0.
+    Memory(u64),
+    /// The data is in this store, and each write of it has also recorded the
+    /// [applied index](RaftMachineStorage::applied_index).
+    Store,
+    /// The data is in another database, which has stored this index with it.
+    ///
+    /// It may be ahead of the store's applied index, up to the end of the log. The node then starts
+    /// at the store's index, because that is where the store knows the members. Skip the commands
+    /// that the data has already, but apply the configuration changes among them.
+    External(u64),
+}
+
 /// # The start of a node
 impl RaftMachineStorage {
-    /// Starts a `RawNode` that continues a state machine whose last applied entry is `state_index`.
+    /// Starts a `RawNode` that continues the state machine from `state`.
     ///
     /// Use it in place of `RawNode::new`, with a `config` from [`raft_config`] or your own. The
     /// call sets `Config::applied`, and lowers an unlimited `max_committed_size_per_ready` to
     /// 4 MiB. Handle the pending Readies before you call `campaign`, for which raft-rs would read
     /// all unapplied entries at once.
     ///
-    /// | The state is | and `state_index` is |
-    /// |---|---|
-    /// | in memory | the [index](crate::SnapshotReader::index) of the snapshot that it has restored |
-    /// | in this store | [`applied_index`](Self::applied_index) |
-    /// | in another database | the index that it has stored with its data |
-    /// | empty, on a node that joins | 0 |
-    ///
     /// If the state is behind the stored applied index, the call lowers that index and resets the
-    /// stored configuration to match. The node then returns the entries after `state_index` again.
-    ///
-    /// Data in another database can be ahead instead, up to the end of the log. The node then
-    /// starts at the stored applied index, because that is where the store knows the members. Skip
-    /// the commands up to `state_index`, but apply the configuration changes among them.
+    /// stored configuration to match. The node then returns the entries after the state again.
     ///
     /// # Errors
-    /// Nothing was written after [`ErrorKind::InvalidInput`]:
-    /// - `state_index` is past the log, before it, or before the stored snapshot. The text names
-    ///   the index that the state needs.
-    /// - The members at `state_index` are unknown: no snapshot has this index, and a configuration
-    ///   change lies between it and the stored applied index.
+    /// Nothing was written after [`ErrorKind::InvalidInput`]. Its text names the index that the
+    /// state needs, or the option:
+    /// - The state is past the log, before it, or before the stored snapshot. Or it is in memory,
+    ///   and not at that snapshot.
+    /// - The members at the index of external data are unknown: no snapshot has this index, and a
+    ///   configuration change lies between it and the stored applied index.
     /// - raft-rs refuses `config`, or it has `batch_append`. With that option, raft-rs 0.7 adds
     ///   entries to a queued append even if they do not follow its index (`try_batching`).
     ///
@@ -90,16 +99,17 @@ impl RaftMachineStorage {
     pub fn start_node(
         self,
         config: &Config,
-        state_index: u64,
+        state: StateIndex,
         logger: Logger<'_>,
     ) -> Result<RawNode<Self>> {
+        let log = &self.group.log;
         check_config(config)?;
-        self.group.log.check_writable()?;
+        log.check_writable()?;
 
-        let stored = self.group.log.state(GroupState::clone);
-        check_continues(&stored, state_index)?;
-        if state_index < stored.applied {
-            self.rewind(&stored, state_index)?;
+        let stored = log.state(GroupState::clone);
+        let index = checked_index(&stored, state)?;
+        if index < stored.applied {
+            rewind(log, &stored, index)?;
         }
 
         let mut config = config.clone();
@@ -110,68 +120,67 @@ impl RaftMachineStorage {
 
         // raft-rs would wrap an error of this wait in one of its own, which has no kind.
         self.wait_until_durable()?;
-        let storage = self.clone();
-        RawNode::new(&config, storage, logger).map_err(|error| self.start_error(&error))
+        RawNode::new(&config, self.clone(), logger).map_err(|error| start_error(&self, &error))
     }
+}
 
-    /// Lowers the stored applied index to `index`, and stores the configuration at that index.
-    ///
-    /// Only telling raft-rs the lower index would not do. It would apply the configuration changes
-    /// again to their own result, and the store would refuse the next `set_applied`.
-    fn rewind(&self, stored: &GroupState, index: u64) -> Result<()> {
-        let conf_changes = self.find_conf_changes(index + 1, stored.applied + 1)?;
-        let conf_state = match (conf_changes.first(), &stored.snapshot) {
-            (None, _) => stored.conf_state.as_ref().clone(),
-            (Some(_), Some(snapshot)) if snapshot.index == index => snapshot.conf_state.clone(),
-            (Some(change), _) => {
-                let reason = format!(
-                    "the members at index {index} are unknown, because the store has applied the \
-                     configuration change at {change}; {}",
-                    remedy(stored)
-                );
-                return Err(Error::invalid("state_index", reason));
-            }
-        };
-
-        let mut write = Write::default();
-        write.rare_parts().rewind = Some(Box::new(Rewind {
-            index,
-            conf_state,
-            conf_changes,
-        }));
-        self.group.log.write(write)?;
-
-        log::info!(
-            "group {}: the state is at index {index}, so the node applies the entries up to {} again",
-            self.group_id(),
-            stored.applied
-        );
-        Ok(())
-    }
-
-    /// Returns the indexes of the configuration changes in `[low, high)`.
-    fn find_conf_changes(&self, mut low: u64, high: u64) -> Result<Vec<u64>> {
-        let mut indexes = Vec::new();
-        while low < high {
-            for entry in self.read_entries(low..high, APPLY_BYTES_MAX)? {
-                if entry.get_entry_type() != EntryType::EntryNormal {
-                    indexes.push(entry.index);
-                }
-                low = entry.index + 1;
-            }
+/// Lowers the stored applied index to `index`, and stores the configuration at that index.
+///
+/// Only telling raft-rs the lower index would not do. It would apply the configuration changes
+/// again to their own result, and the store would refuse the next `set_applied`.
+fn rewind(log: &RaftLog, stored: &GroupState, index: u64) -> Result<()> {
+    let conf_changes = find_conf_changes(log, index + 1, stored.applied + 1)?;
+    let conf_state = match (conf_changes.first(), &stored.snapshot) {
+        (None, _) => stored.conf_state.as_ref().clone(),
+        (Some(_), Some(snapshot)) if snapshot.index == index => snapshot.conf_state.clone(),
+        (Some(change), _) => {
+            let reason = format!(
+                "the members at its index {index} are unknown, because the store has applied the \
+                 configuration change at {change}; {}",
+                remedy(stored)
+            );
+            return Err(Error::invalid("state", reason));
         }
-        Ok(indexes)
-    }
+    };
 
-    /// Returns the error for a failure of `RawNode::new`, whose `Config` is known to be valid.
-    fn start_error(&self, error: &raft::Error) -> Error {
-        if let Err(store_error) = self.group.log.check_writable() {
-            return store_error;
+    let mut write = Write::default();
+    write.rare_parts().rewind = Some(Box::new(Rewind {
+        index,
+        conf_state,
+        conf_changes,
+    }));
+    log.write(write)?;
+
+    log::info!(
+        "group {}: the state is at index {index}, so the node applies the entries up to {} again",
+        log.group(),
+        stored.applied
+    );
+    Ok(())
+}
+
+/// Returns the indexes of the configuration changes in `[low, high)`.
+fn find_conf_changes(log: &RaftLog, mut low: u64, high: u64) -> Result<Vec<u64>> {
+    let mut indexes = Vec::new();
+    while low < high {
+        for entry in log.fetch(low, high, Some(APPLY_BYTES_MAX))? {
+            if entry.get_entry_type() != EntryType::EntryNormal {
+                indexes.push(entry.index);
+            }
+            low = entry.index + 1;
         }
-
-        let reason = format!("raft-rs refuses the stored members: {error}; replace this node");
-        Error::invalid("conf_state", reason)
     }
+    Ok(indexes)
+}
+
+/// Returns the error for a failure of `RawNode::new`, whose `Config` is known to be valid.
+fn start_error(storage: &RaftMachineStorage, error: &raft::Error) -> Error {
+    if let Err(store_error) = storage.group.log.check_writable() {
+        return store_error;
+    }
+
+    let reason = format!("raft-rs refuses the stored members: {error}; replace this node");
+    Error::invalid("conf_state", reason)
 }
 
 fn check_config(config: &Config) -> Result<()> {
@@ -188,29 +197,42 @@ fn check_config(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a state from which the log cannot continue.
-fn check_continues(stored: &GroupState, state_index: u64) -> Result<()> {
+/// Returns the index of a state, unless the log cannot continue from it.
+fn checked_index(stored: &GroupState, state: StateIndex) -> Result<u64> {
+    let snapshot = stored.snapshot_index();
+    let index = match state {
+        // Any other index is most likely the recorded one, whose entries the state has lost.
+        StateIndex::Memory(index) if index != snapshot => {
+            let reason = format!(
+                "it is in memory and claims the index {index}, but the stored snapshot has \
+                 {snapshot}; {}",
+                remedy(stored)
+            );
+            return Err(Error::invalid("state", reason));
+        }
+        StateIndex::Memory(index) | StateIndex::External(index) => index,
+        StateIndex::Store => stored.applied,
+    };
+
     let last = stored.last_index();
-    if state_index > last {
+    if index > last {
         let reason = format!(
-            "the state is at index {state_index}, but the log ends at {last}; correct the paths, \
-             or give a new node an empty state"
+            "it is at index {index}, but the log ends at {last}; correct the paths, or give a new \
+             node an empty state"
         );
-        return Err(Error::invalid("state_index", reason));
+        return Err(Error::invalid("state", reason));
     }
 
-    // The log may reach further back than the snapshot. But a state from before the snapshot is
-    // most likely one that the application has forgotten to restore, or that it has restored
-    // without noting the index.
-    let needed = stored.snapshot_index().max(stored.first_index() - 1);
-    if state_index < needed {
+    // The log may reach further back than the snapshot, but the applied index never does.
+    let needed = snapshot.max(stored.first_index() - 1);
+    if index < needed {
         let reason = format!(
-            "the state is at index {state_index}, but the group continues only from {needed}; {}",
+            "it is at index {index}, but the group continues only from {needed}; {}",
             remedy(stored)
         );
-        return Err(Error::invalid("state_index", reason));
+        return Err(Error::invalid("state", reason));
     }
-    Ok(())
+    Ok(index)
 }
 
 /// Returns the advice for a state that is too old.
@@ -218,6 +240,9 @@ fn remedy(stored: &GroupState) -> String {
     let snapshot = stored.snapshot_index();
     if snapshot > 0 && snapshot + 1 >= stored.first_index() {
         return format!("restore the stored snapshot, and pass its index {snapshot}");
+    }
+    if stored.first_index() == 1 && stored.conf_state.voters.is_empty() {
+        return "start with an empty state, and pass the index 0".to_owned();
     }
 
     format!(

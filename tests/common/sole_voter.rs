@@ -2,17 +2,17 @@
 
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use raft::{Config, RawNode};
-use raft_rocks::{RaftMachineStorage, apply_conf_change};
+use raft_rocks::{RaftMachineStorage, StateIndex, apply_conf_change};
 
 pub type Node = RawNode<RaftMachineStorage>;
 
 pub fn start(
     storage: &RaftMachineStorage,
     config: &Config,
-    index: u64,
+    state: StateIndex,
 ) -> raft_rocks::Result<Node> {
     let logger = slog::Logger::root(slog::Discard, slog::o!());
-    storage.clone().start_node(config, index, &logger)
+    storage.clone().start_node(config, state, &logger)
 }
 
 /// Handles all Readies, and applies their configuration changes. Calls `on_entry` with each

@@ -3,7 +3,9 @@
 use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{EntryType, Message, MessageType};
-use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions, apply_conf_change, raft_config};
+use raft_rocks::{
+    ErrorKind, RaftMachineStorage, StateIndex, StoreOptions, apply_conf_change, raft_config,
+};
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
 
@@ -16,7 +18,7 @@ fn leader() -> (Node, TempDir) {
     let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
     storage.bootstrap(([1], []), b"").unwrap();
 
-    let mut node = start(&storage, &raft_config(1), 1).unwrap();
+    let mut node = start(&storage, &raft_config(1), StateIndex::Memory(1)).unwrap();
     node.campaign().unwrap();
     drain(&mut node, |_, _| {});
     (node, dir)

@@ -8,6 +8,7 @@ use raft::eraftpb::{
     MessageType,
 };
 use raft::{Config, StateRole};
+use raft_rocks::StateIndex::{self, External, Memory};
 use raft_rocks::{
     ErrorKind, RaftMachineStorage, RaftMessage, SnapshotRequest, StoreOptions, raft_config,
 };
@@ -70,7 +71,7 @@ impl Voter {
     fn start(dir: TempDir, records: Records) -> Voter {
         let storage = open(&dir);
         let state = Commands::restore(&storage);
-        let node = start(&storage, &Config::new(1), state.index).unwrap();
+        let node = start(&storage, &Config::new(1), Memory(state.index)).unwrap();
 
         let mut voter = Voter {
             node,
@@ -126,9 +127,14 @@ fn open(dir: &TempDir) -> RaftMachineStorage {
     RaftMachineStorage::open(dir, StoreOptions::default()).unwrap()
 }
 
-/// Asserts that a start at `index` is refused with this advice, and writes nothing.
+/// Asserts that a start from `state` is refused with this advice, and writes nothing.
 #[track_caller]
-fn assert_start_refused(storage: &RaftMachineStorage, config: &Config, index: u64, advice: &str) {
+fn assert_start_refused(
+    storage: &RaftMachineStorage,
+    config: &Config,
+    state: StateIndex,
+    advice: &str,
+) {
     let stored = || {
         (
             storage.applied_index(),
@@ -138,7 +144,7 @@ fn assert_start_refused(storage: &RaftMachineStorage, config: &Config, index: u6
     };
     let before = stored();
     assert_refused(
-        start(storage, config, index),
+        start(storage, config, state),
         ErrorKind::InvalidInput,
         advice,
     );
@@ -175,6 +181,22 @@ fn state_in_memory_loses_nothing_although_its_loop_records_the_applied_index() {
     assert_eq!(voter.node.store().applied_index(), voter.state.index);
 }
 
+/// The loop passes the recorded index, as it would for data in the store. Or it has forgotten to
+/// restore the snapshot.
+#[test]
+fn state_in_memory_is_refused_at_any_other_index_than_that_of_the_snapshot() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.create_snapshot();
+    voter.write("abc");
+    let dir = voter.stop();
+    let storage = open(&dir);
+
+    for index in [storage.applied_index(), 0] {
+        let advice = "restore the stored snapshot, and pass its index 2";
+        assert_start_refused(&storage, &raft_config(1), Memory(index), advice);
+    }
+}
+
 /// The last change enters a joint configuration. If raft-rs applied the changes to their own
 /// result, it would refuse all of them in that configuration.
 #[test]
@@ -197,7 +219,7 @@ fn replayed_changes_give_the_same_members_at_each_index() {
     let dir = voter.stop();
 
     let storage = open(&dir);
-    let mut node = start(&storage, &raft_config(1), snapshot_index).unwrap();
+    let mut node = start(&storage, &raft_config(1), Memory(snapshot_index)).unwrap();
     assert_eq!(members(&node), ConfState::from(([1], [2])));
     assert_eq!(storage.next_conf_change(0), Some(snapshot_index + 1));
 
@@ -212,7 +234,7 @@ fn lowered_applied_index_survives_a_restart() {
     voter.add_learner(2);
     let dir = voter.stop();
 
-    start(&open(&dir), &raft_config(1), 1).unwrap();
+    start(&open(&dir), &raft_config(1), Memory(1)).unwrap();
 
     let storage = open(&dir);
     assert_eq!(
@@ -240,7 +262,7 @@ fn external_data_may_be_ahead_up_to_the_end_of_the_log() {
         index: 4,
     };
 
-    let mut node = start(&storage, &raft_config(1), external.index).unwrap();
+    let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
     assert_eq!(node.raft.raft_log.applied, 1);
     node.campaign().unwrap();
     node.propose(vec![], b"c".into()).unwrap();
@@ -268,9 +290,9 @@ fn external_data_may_be_behind_unless_its_members_are_unknown() {
     let storage = open(&dir);
 
     let advice = "change at 4; restore the stored snapshot, and pass its index 1";
-    assert_start_refused(&storage, &raft_config(1), before_change, advice);
+    assert_start_refused(&storage, &raft_config(1), External(before_change), advice);
 
-    let mut node = start(&storage, &raft_config(1), external.index).unwrap();
+    let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
     drain(&mut node, |entry, _| external.apply(entry));
     assert_eq!(external.list, b"abcd");
     assert_eq!(members(&node), ConfState::from(([1], [2])));
@@ -281,26 +303,35 @@ fn start_refuses_an_index_from_which_the_log_cannot_continue() {
     let dir = scratch().unwrap();
     let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
     let config = raft_config(1);
-    assert_start_refused(&storage, &config, 1, "the log ends at 0");
-    start(&storage, &config, 0).unwrap();
+    assert_start_refused(&storage, &config, External(1), "the log ends at 0");
+    start(&storage, &config, Memory(0)).unwrap();
 
     storage.bootstrap(([1], []), b"").unwrap();
-    assert_start_refused(&storage, &config, 0, "pass its index 1");
+    assert_start_refused(&storage, &config, External(0), "pass its index 1");
 
     storage.append(&entries(2..10, 1)).unwrap();
-    assert_start_refused(&storage, &config, 10, "the log ends at 9");
-    assert_start_refused(&storage, &config, u64::MAX, "the log ends at 9");
+    assert_start_refused(&storage, &config, External(10), "the log ends at 9");
+    assert_start_refused(&storage, &config, External(u64::MAX), "the log ends at 9");
 
     // The log still has the entries before the snapshot.
     storage.create_snapshot(5, &conf_state(&[1]), b"").unwrap();
-    assert_start_refused(&storage, &config, 4, "pass its index 5");
+    assert_start_refused(&storage, &config, External(4), "pass its index 5");
 
     // The snapshot is of no use once the log is compacted beyond it.
     storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
     storage.batch().set_applied(8).compact(8).write().unwrap();
     let advice = "continues only from 7; start with the data that has reached index 8";
-    assert_start_refused(&storage, &config, 5, advice);
-    start(&storage, &config, 7).unwrap();
+    assert_start_refused(&storage, &config, External(5), advice);
+    assert_start_refused(&storage, &config, Memory(5), advice);
+    assert_eq!(
+        start(&storage, &config, StateIndex::Store)
+            .unwrap()
+            .raft
+            .raft_log
+            .applied,
+        8
+    );
+    start(&storage, &config, External(7)).unwrap();
 }
 
 #[test]
@@ -314,9 +345,9 @@ fn start_refuses_an_unsafe_or_invalid_config_before_it_lowers_the_applied_index(
         batch_append: true,
         ..raft_config(1)
     };
-    assert_start_refused(&storage, &batching, 1, "batch_append");
+    assert_start_refused(&storage, &batching, External(1), "batch_append");
     // `RawNode::new` panics at this one.
-    assert_start_refused(&storage, &raft_config(0), 1, "invalid node id");
+    assert_start_refused(&storage, &raft_config(0), External(1), "invalid node id");
 }
 
 #[test]
@@ -326,7 +357,9 @@ fn start_on_a_poisoned_store_is_a_fatal_error() {
     fail_wal_writes(storage.store()).unwrap();
     storage.set_hard_state(&hard_state(9, 0, 0)).unwrap_err();
 
-    let error = start(storage, &raft_config(1), 1).map(drop).unwrap_err();
+    let error = start(storage, &raft_config(1), Memory(1))
+        .map(drop)
+        .unwrap_err();
 
     assert!(error.is_fatal(), "{error}");
 }
@@ -353,7 +386,7 @@ fn restart_reads_the_log_in_parts_with_the_default_config_of_either_crate() {
     let storage = committed_log(&dir, &[1], 200);
 
     for config in [raft_config(1), Config::new(1)] {
-        let mut node = start(&storage, &config, 1).unwrap();
+        let mut node = start(&storage, &config, Memory(1)).unwrap();
         assert_eq!(node.ready().committed_entries().len(), 63);
     }
 }
@@ -363,7 +396,7 @@ fn restart_reads_the_log_in_parts_with_the_default_config_of_either_crate() {
 fn safe_config_limits_the_bytes_in_flight_and_the_uncommitted_ones() {
     let dir = scratch().unwrap();
     let storage = committed_log(&dir, &[1, 2], 200);
-    let mut node = start(&storage, &raft_config(1), 1).unwrap();
+    let mut node = start(&storage, &raft_config(1), Memory(1)).unwrap();
     drain(&mut node, |_, _| {});
     node.raft.become_candidate();
     node.raft.become_leader();
@@ -388,7 +421,7 @@ fn safe_config_limits_the_bytes_in_flight_and_the_uncommitted_ones() {
 fn safe_config_keeps_a_node_without_a_majority_from_leading_and_from_raising_its_term() {
     let dir = scratch().unwrap();
     let storage = committed_log(&dir, &[1, 2], 0);
-    let mut node = start(&storage, &raft_config(1), 1).unwrap();
+    let mut node = start(&storage, &raft_config(1), Memory(1)).unwrap();
     node.raft.become_candidate();
     node.raft.become_leader();
     let term = node.raft.term;

@@ -2,7 +2,7 @@
 //! messages, splits and moves groups, and lets stores miss splits. It prints each put before its
 //! first proposal and after its acknowledgement. The parent kills it at random moments.
 //!
-//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (3), and `RAFT_ROCKS_SEED` the random choices.
+//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (3), and `RAFT_ROCKS_SEED` the choices.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -13,7 +13,9 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 use raft_rocks::raft::eraftpb::Entry;
 use raft_rocks::raft::{self, GetEntriesContext, RawNode, Storage as _, StorageError};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions, raft_config};
+use raft_rocks::{
+    FsyncPolicy, RaftMachineStorage, RaftStore, StateIndex, StoreOptions, raft_config,
+};
 
 use crate::{child, heap};
 
@@ -196,7 +198,8 @@ fn measure_restart(dir: &Path) -> Result<u64> {
 fn start_node(storage: RaftMachineStorage) -> Result<RawNode<RaftMachineStorage>> {
     let snapshot = storage.snapshot_metadata().context("missing snapshot")?;
     let logger = slog::Logger::root(slog::Discard, slog::o!());
-    Ok(storage.start_node(&raft_config(NODE_ID), snapshot.index, &logger)?)
+    let state = StateIndex::Memory(snapshot.index);
+    Ok(storage.start_node(&raft_config(NODE_ID), state, &logger)?)
 }
 
 /// Returns the resident memory that an open adds. Unlike the heap, it includes RocksDB's memory.

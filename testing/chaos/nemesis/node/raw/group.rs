@@ -9,7 +9,7 @@ use raft_rocks::raft::{
     Config, GetEntriesContext, INVALID_ID, RawNode, ReadState, Ready, StateRole,
 };
 use raft_rocks::{
-    CatchUps, ErrorKind, RaftMachineStorage, SnapshotRequest, StoreBatch, raft_config,
+    CatchUps, ErrorKind, RaftMachineStorage, SnapshotRequest, StateIndex, StoreBatch, raft_config,
 };
 use raft_rocks_node::MachineResult;
 
@@ -57,13 +57,13 @@ impl Group {
         log::info!("starting {storage:?} with {:?}", storage.hard_state());
 
         let mut shard = Shard::new(group);
-        let applied_index = if has_data_in_store {
+        let state = if has_data_in_store {
             shard.load_rows(&storage)?;
-            storage.applied_index()
+            StateIndex::Store
         } else {
             let mut snapshot = storage.open_snapshot()?.ok_or("a snapshot is lost")?;
             shard.restore(&mut snapshot)?;
-            snapshot.index()
+            StateIndex::Memory(snapshot.index())
         };
 
         let config = Config {
@@ -73,11 +73,12 @@ impl Group {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         register_callbacks(&storage, inputs)?;
+        let raw = storage.start_node(&config, state, &logger)?;
 
         Ok(Group {
-            raw: storage.start_node(&config, applied_index, &logger)?,
+            applied_index: raw.raft.raft_log.applied,
+            raw,
             shard,
-            applied_index,
             has_data_in_store,
             // From 4 to 108, so that one fault causes both snapshots and fetches.
             kept_entries: 4 * 3_u64.pow(group as u32 / 2),
