@@ -41,7 +41,7 @@ use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 use crate::rocks::format_record::random_id;
-use crate::rocks::records::application::ApplicationChange;
+use crate::rocks::records::application::{ApplicationChange, MEMTABLE_ROW_OVERHEAD_BYTES};
 use crate::rocks::records::check_len;
 use crate::rocks::segments::POINT_DELETES_MAX;
 use crate::rocks::space::rule::BulkWrite;
@@ -106,9 +106,9 @@ pub(crate) struct Demand {
     pub bytes: usize,
     /// The check of the disk space for these bytes, if they have entries or snapshot data.
     pub bulk: Option<BulkWrite>,
-    /// The memtable bytes of the changes in the application's column families.
-    pub row_bytes: u64,
-    /// Whether the caller has checked both itself. The write then only counts towards the limits.
+    /// The memtable bytes of the application's data: its rows and its metadata records.
+    pub data_bytes: u64,
+    /// Whether the caller has checked the queue capacity and the space for the bulk write itself.
     pub is_unchecked: bool,
 }
 
@@ -120,7 +120,7 @@ impl Demand {
             // `BulkWrite` is ordered by the free disk space that a write needs, so the maximum
             // selects the strictest check.
             bulk: self.bulk.max(other.bulk),
-            row_bytes: self.row_bytes + other.row_bytes,
+            data_bytes: self.data_bytes + other.data_bytes,
             is_unchecked: self.is_unchecked && other.is_unchecked,
         }
     }
@@ -211,6 +211,19 @@ impl RareParts<'_> {
         self.install.iter().chain(&self.create).map(Box::as_ref)
     }
 
+    /// Estimates the size of the rows and the metadata records in the memtables.
+    fn data_bytes(&self) -> u64 {
+        let mut bytes = 0;
+        for change in &self.application {
+            bytes += change.memtable_bytes();
+        }
+        for (name, value) in &self.metadata {
+            let value_len = value.as_ref().map_or(0, Vec::len);
+            bytes += (name.len() + value_len + MEMTABLE_ROW_OVERHEAD_BYTES) as u64;
+        }
+        bytes
+    }
+
     /// Returns the share of these parts in [`Write::estimated_len`].
     fn estimated_len(&self) -> usize {
         let mut len = 0;
@@ -270,11 +283,10 @@ impl<'a> Write<'a> {
     /// Returns the resources that have to be reserved for the write.
     #[inline]
     pub(crate) fn demand(&self) -> Demand {
-        let rows = self.rare_parts.iter().flat_map(|parts| &parts.application);
         Demand {
             bytes: self.estimated_len(),
             bulk: self.bulk(),
-            row_bytes: rows.map(ApplicationChange::memtable_bytes).sum(),
+            data_bytes: self.rare_parts.as_deref().map_or(0, RareParts::data_bytes),
             is_unchecked: self.is_unchecked,
         }
     }

@@ -149,9 +149,10 @@ impl StoreBatch {
     ///
     /// # Errors
     /// An invalid part has its error of [`Batch::write`], and [`Error::group`] names its group. A
-    /// part of another store is [`ErrorKind::InvalidInput`]. Nothing was written after these. After
-    /// [`ErrorKind::Failed`], the outcome is unknown until the store is opened again, so
-    /// acknowledge nothing.
+    /// part of another store is [`ErrorKind::InvalidInput`]. [`ErrorKind::StorageFull`] concerns
+    /// the sum of all parts, so small ones can add up to [a large change](Batch::put). Nothing was
+    /// written after these errors. After [`ErrorKind::Failed`], the outcome is unknown until the
+    /// store is opened again, so acknowledge nothing.
     pub fn write(self) -> Result<()> {
         self.commit(|write, _claim| write.write())
     }

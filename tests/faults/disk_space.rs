@@ -4,6 +4,7 @@
 //! Needs root, loop devices and ext4.
 
 mod application;
+mod large_changes;
 mod random;
 
 use std::io::Write;

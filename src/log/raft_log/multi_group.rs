@@ -102,7 +102,7 @@ fn total_demand(parts: &[GroupChange<'_>]) -> Demand {
     let mut total = Demand {
         bytes: 0,
         bulk: None,
-        row_bytes: 0,
+        data_bytes: 0,
         is_unchecked: true,
     };
     let mut has_write = false;

@@ -175,8 +175,15 @@ impl Db {
         }
         borrowed_options::check(rocks.path(), column_family, &options.accepted_db_options)?;
 
+        // The names only improve an estimate of disk space. The listing fails for a database with
+        // a custom `Env`, which is no reason to refuse it.
+        let listing = Database::list_cf(&rocksdb::Options::default(), rocks.path());
+        let mut other_names = listing.unwrap_or_default();
+        other_names.retain(|name| name != column_family);
+
         let ownership = Ownership::Borrowed {
             _claim: FamilyClaim::new(&rocks, column_family)?,
+            other_names,
         };
         let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
         let families = Families::new(rocks, column_family, ownership);

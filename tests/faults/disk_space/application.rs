@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use raft_rocks::{Batch, BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking, until_work_ends};
 
 use super::{MIB, fits, on_disks, on_disks_for, options};
 use crate::common::sizes::{is_full_size, scaled};
-use crate::common::{compact_keeping, database_dir, entry, hard_state, noise, wal_files};
+use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
 
 const FAMILY: &str = "rows";
 
@@ -273,45 +273,3 @@ fn replaced_values_do_not_fill_a_tight_disk(effort: Effort) {
     });
 }
 brief_and_thorough!(replaced_values_do_not_fill_a_tight_disk);
-
-/// Puts of 2 MiB fill the disk, through each ending of a batch in turn. The store must refuse them
-/// before a write fails, and still take a vote and a small put.
-///
-/// Regression: only `DurableNode` checked its rows, so such puts poisoned the store.
-#[test]
-fn large_puts_are_refused_by_each_ending_of_a_batch() {
-    type Ending = fn(&RaftStore, Batch<'_>) -> raft_rocks::Result<()>;
-    const ENDINGS: [Ending; 5] = [
-        |_, batch| batch.write(),
-        |_, batch| batch.write_unsynced(),
-        |_, batch| batch.submit(drop),
-        |store, batch| store.batch().push(batch).write(),
-        |store, batch| store.batch().push(batch).submit(drop),
-    ];
-
-    on_disks_for(Effort::Brief, 64, |disk| {
-        let options = options().with_column_families([FAMILY]);
-        let log = RaftMachineStorage::create(disk.store(), options).unwrap();
-        let value = noise(2 << 20);
-        let mut rows = 0;
-
-        for end in ENDINGS {
-            while fits(end(
-                log.store(),
-                log.batch().put(FAMILY, key(rows), &*value),
-            )) {
-                rows += 1;
-            }
-        }
-        assert!(rows >= 8, "only {rows} rows fit");
-
-        log.set_hard_state(&hard_state(2, 1, 0)).unwrap();
-        log.batch().put(FAMILY, "small", "").write().unwrap();
-        let database = log.store().database();
-        assert_eq!(database.get(FAMILY, key(rows)).unwrap(), None);
-
-        // The caller of an unchecked write takes the risk.
-        let put = log.batch().put(FAMILY, key(rows), value);
-        put.unchecked().write().unwrap();
-    });
-}
