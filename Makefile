@@ -141,11 +141,11 @@ models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults
 		$(CAMPAIGN) $(ENGINE) --test conformance --test group_commit_model
 
 powercuts: export RAFT_ROCKS_FORBID_SKIPS := true
-powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a control on each (needs root)
+powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with further cuts of a borrowed database and controls on each (needs root)
 	@scripts/setup mounts
 	@$(BUILD_CRASH_PROGRAM)
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
-		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part control \
+		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part borrowed --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
 
 cachecuts: setup ## Checks IMAGES (600) power cuts of a disk with a volatile cache on ext4 and xfs, with a control on each (needs root and FUSE)

@@ -5,7 +5,7 @@
 //!
 //! The WALs may be on a second image, and then either or both images lose power. One more thread of
 //! the child writes batches of several groups, which must stay atomic. Another keeps the store
-//! sealing, moving and dropping segments.
+//! sealing, moving and dropping segments. The store may also be in a [`borrowed`] database.
 //!
 //! The *control* is the same experiment without syncs. It must lose writes, which proves that the
 //! simulated cuts do discard unsynced data.
@@ -16,6 +16,7 @@
 //! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and `RAFT_ROCKS_CUT_KEEP=1` counts failures
 //! instead of stopping at the first.
 
+mod borrowed;
 mod recording;
 mod volatile_cache;
 
@@ -26,6 +27,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
+use self::borrowed::{OwnWrites, WalMode};
 use crate::common::groups::{Group, Place};
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
@@ -48,6 +50,11 @@ const UNDER_WAY_MAX: u64 = 8;
 const CONTROL_LOSSES_MIN: u64 = 20;
 /// The control gives up after this many cuts for each loss that it has to see.
 const CONTROL_CUTS_PER_LOSS_MAX: u64 = 5;
+/// The most cuts that a run adds until the application has both kept and lost writes of its own.
+const EXTRA_CUTS_MAX: u64 = 100;
+
+/// The family whose rows the application writes through the store.
+const ROW_FAMILY: &str = "kv";
 
 /// The group whose large entries fill memtables of the default size.
 const BULK: u64 = 600;
@@ -56,6 +63,9 @@ const TWINS: [u64; 2] = [1_000, 1_001];
 /// The base of the ids of short-lived groups: batch `n` creates group `TOKEN + n`, and destroys the
 /// group of the batch before it.
 const TOKEN: u64 = 2_000;
+
+/// A result whose error is the store's, or that of RocksDB's open of a borrowed database.
+type OpenResult<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// When a write is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +92,8 @@ enum Wals {
     NotRecycled,
     Recycled,
     RecycledOnOwnDisk,
+    /// The WALs belong to a database of the application.
+    Borrowed,
 }
 
 /// The settings for one disk, passed to the child as text.
@@ -92,7 +104,8 @@ struct Setup {
     wal_dir: PathBuf,
     /// The file in which the child reports its counts, in slots of eight bytes: the acknowledged
     /// writes of each group, then the acknowledged batches, then the acknowledged steps of
-    /// [`churn`], then the sealed, moved and dropped segments.
+    /// [`churn`], then the application's [`OwnWrites`], then the sealed, moved and dropped
+    /// segments.
     acknowledged: PathBuf,
     seed: u64,
     groups: u64,
@@ -110,6 +123,8 @@ struct Setup {
     batches: bool,
     /// The child asks for the cut after so many acknowledgements; 0: before it opens the store.
     cut_after: u64,
+    /// `None` if the store has a database of its own.
+    borrowed: Option<WalMode>,
 }
 
 impl Setup {
@@ -128,6 +143,7 @@ impl Setup {
             u8::from(self.rewrites).to_string(),
             u8::from(self.batches).to_string(),
             self.cut_after.to_string(),
+            self.borrowed.map_or(u8::MAX, |mode| mode as u8).to_string(),
         ]
         .join("\n")
     }
@@ -153,6 +169,7 @@ impl Setup {
             rewrites: number() == 1,
             batches: number() == 1,
             cut_after: number(),
+            borrowed: WalMode::ALL.get(number() as usize).copied(),
         }
     }
 
@@ -168,8 +185,30 @@ impl Setup {
         }
     }
 
-    fn open(&self) -> Result<RaftStore> {
+    fn open(&self) -> OpenResult<RaftStore> {
         let mut options = StoreOptions::default();
+        if self.memtable_bytes > 0 && self.seed.is_multiple_of(2) {
+            options.compress_bytes_min = Some(16);
+        }
+        if self.application {
+            options.column_families = vec![ROW_FAMILY.to_owned()];
+        }
+        if self.syncs.may_lose() {
+            options.fsync = FsyncPolicy::Never;
+        }
+
+        let Some(mode) = self.borrowed else {
+            return Ok(self.open_own(options)?);
+        };
+
+        // The path is that of a store's own database, where the recordings look for the MANIFEST.
+        let db = borrowed::open_database(&self.store.join("db"), mode, self.memtable_bytes)?;
+        let family = borrowed::STORE_FAMILY;
+        Ok(RaftStore::open_or_create_with_db(db, family, options)?)
+    }
+
+    /// Adds the options that need a database of the store's own, and opens that.
+    fn open_own(&self, mut options: StoreOptions) -> Result<RaftStore> {
         options.recycle_wal = self.recycle_wal;
         if self.memtable_bytes > 0 {
             options.memtable_bytes = Some(self.memtable_bytes);
@@ -183,15 +222,6 @@ impl Setup {
         }
         if self.strict {
             options.sync_marker = SyncMarkerPolicy::Strict;
-        }
-        if self.memtable_bytes > 0 && self.seed.is_multiple_of(2) {
-            options.compress_bytes_min = Some(16);
-        }
-        if self.application {
-            options.column_families = vec!["kv".to_owned()];
-        }
-        if self.syncs.may_lose() {
-            options.fsync = FsyncPolicy::Never;
         }
         if !self.wal_dir.as_os_str().is_empty() {
             options.wal_dir = Some(self.wal_dir.clone());
@@ -258,6 +288,7 @@ fn write_until_cut(
         total: AtomicU64::new(0),
         cut_after: setup.cut_after,
     });
+    let own_writes = setup.borrowed.map(|_| OwnWrites::resume(store));
     if setup.rewrites {
         delete_a_long_log(store, setup.groups).unwrap();
     }
@@ -281,7 +312,8 @@ fn write_until_cut(
         }
         for (group, done) in (0..setup.groups).zip(setup.read_acknowledged()) {
             let reports = Arc::clone(&reports);
-            threads.spawn(move || write_group(setup, store, group, done, &reports));
+            let own_writes = own_writes.as_ref();
+            threads.spawn(move || write_group(setup, store, group, done, own_writes, &reports));
         }
     });
 }
@@ -291,7 +323,7 @@ fn write_churn_step(setup: &Setup, store: &RaftStore, reports: &Reports) -> Resu
     churn::step(store)?;
 
     reports.record(setup.groups + 1, churn::step_count(store)?);
-    for (slot, count) in (setup.groups + 2..).zip(churn::counts(store)) {
+    for (slot, count) in (setup.groups + 3..).zip(churn::counts(store)) {
         reports.record(slot, count);
     }
     Ok(())
@@ -399,8 +431,16 @@ impl Reports {
     }
 }
 
-/// Writes to one group until the power is cut.
-fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: &Arc<Reports>) {
+/// Writes to one group until the power is cut. In a borrowed database, one of the application's
+/// own writes precedes each write.
+fn write_group(
+    setup: &Setup,
+    store: &RaftStore,
+    group: u64,
+    mut done: u64,
+    own_writes: Option<&OwnWrites>,
+    to: &Arc<Reports>,
+) {
     let storage = store.group(group).unwrap();
     let mut workload = setup.workload(group, done);
     let (ended, ends) = mpsc::channel();
@@ -414,12 +454,19 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
             std::thread::park();
         }
 
+        let report = |count| to.record(setup.groups + 2, count);
+        if let Some(own_writes) = own_writes
+            && own_writes.write(store, report).is_err()
+        {
+            return;
+        }
+
         done += 1;
         let op = workload.next();
         if setup.application && done.is_multiple_of(16) {
             let batch = storage
                 .batch()
-                .put("kv", group.to_le_bytes(), done.to_le_bytes());
+                .put(ROW_FAMILY, group.to_le_bytes(), done.to_le_bytes());
             if batch.write().is_err() {
                 return;
             }
@@ -522,6 +569,10 @@ struct Seen {
     batches: u64,
     /// Segments that the children have sealed, moved and dropped.
     segments: [u64; 3],
+    /// Cuts after which a borrowed database had some of the application's own writes.
+    own_writes_kept: u64,
+    /// Cuts that lost such a write after its call had returned, which shows that it was unsynced.
+    own_writes_lost: u64,
     /// Refused stores.
     refused: u64,
     /// Cuts that lost an acknowledged write.
@@ -539,6 +590,10 @@ struct Seen {
 impl Seen {
     fn cuts_after_writes(&self) -> u64 {
         self.cuts - self.cuts_in_recovery
+    }
+
+    fn has_kept_and_lost_own_writes(&self) -> bool {
+        self.own_writes_kept > 0 && self.own_writes_lost > 0
     }
 
     fn assert_nothing_is_lost(&self) {
@@ -566,6 +621,7 @@ impl Seen {
             ("power_cut_wrong", self.wrong),
             ("hard_state_regressed", self.regressed),
             ("holes", self.holes),
+            ("cuts_with_own_writes_lost", self.own_writes_lost),
         ]);
     }
 }
@@ -629,6 +685,8 @@ struct Run {
     syncs: Syncs,
     recycle_wal: bool,
     has_wal_disk: bool,
+    /// The mode of the latest round, or `None` if the store has a database of its own.
+    borrowed: Option<WalMode>,
     stop_at_first: bool,
     memtable_bytes: Option<usize>,
     system: FileSystem,
@@ -638,13 +696,14 @@ struct Run {
 
 impl Run {
     fn new(test: &'static str, syncs: Syncs, wals: Wals) -> Run {
-        let recycle_wal = wals != Wals::NotRecycled;
+        let recycle_wal = matches!(wals, Wals::Recycled | Wals::RecycledOnOwnDisk);
         let has_wal_disk = wals == Wals::RecycledOnOwnDisk;
         Run {
             test,
             syncs,
             recycle_wal: var::<u8>("RAFT_ROCKS_CUT_RECYCLE").map_or(recycle_wal, |on| on == 1),
             has_wal_disk,
+            borrowed: (wals == Wals::Borrowed).then_some(WalMode::Default),
             stop_at_first: !syncs.may_lose() && var::<u8>("RAFT_ROCKS_CUT_KEEP") != Some(1),
             memtable_bytes: var("RAFT_ROCKS_CUT_MEMTABLE"),
             system: var("RAFT_ROCKS_CUT_FS").unwrap_or(FileSystem::Ext4),
@@ -679,6 +738,23 @@ impl Run {
         Ok(())
     }
 
+    /// Returns whether a run on a borrowed database still has to show that the application makes
+    /// writes of its own, and that they are unsynced.
+    fn lacks_evidence_of_own_writes(&self) -> bool {
+        self.borrowed.is_some() && !self.seen.has_kept_and_lost_own_writes()
+    }
+
+    /// Cuts the power `cuts` times, and then until the run has its evidence or gives up.
+    fn cut_until_evidence(&mut self, cuts: u64) -> std::result::Result<(), String> {
+        self.cut_many(cuts)?;
+
+        let round_per_mode = WalMode::ALL.len() as u64;
+        while self.lacks_evidence_of_own_writes() && self.seen.cuts < cuts + EXTRA_CUTS_MAX {
+            self.cut_many(self.seen.cuts + round_per_mode)?;
+        }
+        Ok(())
+    }
+
     /// Chooses the settings for a new store, whose WALs are in its own directory.
     fn random_setup(&mut self, store: PathBuf, acknowledged: PathBuf) -> Setup {
         // Small memtables cause flushes, which would sync the writes of a control.
@@ -705,12 +781,16 @@ impl Run {
             // The control has no batches, because they destroy groups, which every policy syncs.
             batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
+            borrowed: self.borrowed,
         }
     }
 
     /// Makes the next child continue the workloads of `groups` for a random number of writes.
     fn prepare_round(&mut self, setup: &mut Setup, groups: &[Group]) {
         setup.write_acknowledged(&groups.iter().map(|group| group.done).collect::<Vec<_>>());
+
+        self.borrowed = self.borrowed.map(WalMode::next);
+        setup.borrowed = self.borrowed;
 
         // The control needs so many dirty pages that `write_back_some` is unlikely to save all.
         let at_least = if self.syncs.may_lose() { 100 } else { 1 };
@@ -739,7 +819,7 @@ impl Run {
 
             let checked = setup.open().and_then(|store| {
                 self.check(&store, &mut groups, &acknowledged, &reported)?;
-                store.close()
+                Ok(store.close()?)
             });
             if let Err(e) = checked {
                 eprintln!("refused after {setup:?}: {e}");
@@ -828,12 +908,17 @@ impl Run {
             }
         }
 
-        // The counts of segments follow the slots of the groups, the batches and the steps.
+        if self.borrowed.is_some() {
+            let returned = acknowledged.get(groups.len() + 2).copied().unwrap_or(0);
+            self.check_own_writes(store, returned);
+        }
+
+        // The counts of segments are in the last slots.
         for (sum, count) in self
             .seen
             .segments
             .iter_mut()
-            .zip(acknowledged.iter().skip(groups.len() + 2))
+            .zip(acknowledged.iter().skip(groups.len() + 3))
         {
             *sum += count;
         }
@@ -858,6 +943,17 @@ impl Run {
         self.seen.lost += u64::from(lost);
         Ok(())
     }
+
+    /// Compares the application's own writes with the number of those that had `returned`.
+    fn check_own_writes(&mut self, store: &RaftStore, returned: u64) {
+        let Some(found) = borrowed::count_own_writes(store) else {
+            eprintln!("the application's own family is in a state that it never had");
+            self.seen.wrong += 1;
+            return;
+        };
+        self.seen.own_writes_kept += u64::from(found > 0);
+        self.seen.own_writes_lost += u64::from(found < returned);
+    }
 }
 
 /// Runs a test, or its child process. Returns `None` in the child, and on machines without loop
@@ -873,7 +969,7 @@ fn run(test: &'static str, syncs: Syncs, wals: Wals) -> Option<Seen> {
     let ran = if syncs.may_lose() {
         run.cut_until_losses(CONTROL_LOSSES_MIN.max(cuts))
     } else {
-        run.cut_many(cuts)
+        run.cut_until_evidence(cuts)
     };
 
     if let Err(error) = ran {
@@ -929,11 +1025,32 @@ fn submitted_writes_survive_with_logs_on_another_disk() {
     check_nothing_is_lost(test_name!(), Syncs::Submitted, Wals::RecycledOnOwnDisk);
 }
 
+/// The power is cut while the application makes unsynced writes next to the store's. Its database
+/// must open with each acknowledged write of the store, although the cuts lose some of the others.
+#[test]
+fn submitted_writes_survive_in_a_borrowed_database() {
+    if let Some(seen) = run(test_name!(), Syncs::Submitted, Wals::Borrowed) {
+        seen.assert_nothing_is_lost();
+        assert!(seen.has_kept_and_lost_own_writes(), "{seen:?}");
+    }
+}
+
 /// The control experiment: without syncs, power cuts must lose writes. Otherwise the simulated cuts
 /// are too weak for the tests above to prove anything.
 #[test]
 fn unsynced_writes_are_lost() {
-    if let Some(seen) = run(test_name!(), Syncs::Never, Wals::NotRecycled) {
+    check_control_loses_writes(test_name!(), Wals::NotRecycled);
+}
+
+/// The control for a borrowed database. It also shows that the application's own writes do not sync
+/// those of the store.
+#[test]
+fn unsynced_writes_are_lost_in_a_borrowed_database() {
+    check_control_loses_writes(test_name!(), Wals::Borrowed);
+}
+
+fn check_control_loses_writes(test: &'static str, wals: Wals) {
+    if let Some(seen) = run(test, Syncs::Never, wals) {
         // Even without syncs, the store must open, and be in a state that it once had.
         assert_eq!(seen.wrong, 0, "{seen:?}");
         assert_eq!(seen.refused, 0, "{seen:?}");

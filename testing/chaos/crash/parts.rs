@@ -117,14 +117,29 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
             "power_cut::unsynced_writes_are_lost",
             rounds / 10,
         ),
+        cuts(
+            "borrowed database",
+            "power_cut::submitted_writes_survive_in_a_borrowed_database",
+            rounds.div_ceil(4),
+        ),
+        cuts(
+            "control in a borrowed database",
+            "power_cut::unsynced_writes_are_lost_in_a_borrowed_database",
+            rounds / 10,
+        ),
     ]
 }
 
-/// Returns the parts that divide `images` between ext4 and xfs, and their controls.
-/// `make cachecuts` selects them by the start of their names.
+/// Returns the parts that divide `images` between ext4 and xfs, those that add a quarter as many for
+/// a borrowed database, and their controls. `make cachecuts` selects them by the start of their
+/// names.
 fn volatile_cache(images: u64) -> Vec<Part> {
     const SYNCED: &str = "power_cut::volatile_cache::synced_writes_survive_loss_of_cache";
     const CONTROL: &str = "power_cut::volatile_cache::unsynced_writes_are_lost_with_cache";
+    const BORROWED: &str =
+        "power_cut::volatile_cache::synced_writes_survive_loss_of_cache_in_a_borrowed_database";
+    const BORROWED_CONTROL: &str =
+        "power_cut::volatile_cache::unsynced_writes_are_lost_with_cache_in_a_borrowed_database";
     let cuts = |name, test, system: &str, count: u64| {
         Part::new(name, Program::Faults, &["--exact", test])
             .with("RAFT_ROCKS_CUT_FS", system)
@@ -135,6 +150,7 @@ fn volatile_cache(images: u64) -> Vec<Part> {
     // The default options get few images, because their large WALs are slow to record and recover.
     let few = images.div_ceil(20);
     let many = images.div_ceil(2) - few;
+    let borrowed = images.div_ceil(8);
     vec![
         cuts("volatile cache, ext4", SYNCED, "ext4", many),
         cuts("volatile cache, xfs", SYNCED, "xfs", many),
@@ -144,6 +160,14 @@ fn volatile_cache(images: u64) -> Vec<Part> {
             .with(MEMTABLE, DEFAULT_MEMTABLE),
         cuts("volatile cache, ext4, control", CONTROL, "ext4", few),
         cuts("volatile cache, xfs, control", CONTROL, "xfs", few),
+        cuts("volatile cache, ext4, borrowed", BORROWED, "ext4", borrowed),
+        cuts("volatile cache, xfs, borrowed", BORROWED, "xfs", borrowed),
+        cuts(
+            "volatile cache, borrowed, control",
+            BORROWED_CONTROL,
+            "ext4",
+            few,
+        ),
     ]
 }
 

@@ -10,7 +10,7 @@ use crate::parts::Part;
 use crate::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 31] = [
+const COUNTS: [(&str, &str); 33] = [
     ("kills", "killed processes"),
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
@@ -18,6 +18,10 @@ const COUNTS: [(&str, &str); 31] = [
     ("lost", "  acknowledged writes lost"),
     ("hard_state_regressed", "  terms or votes lost"),
     ("holes", "  logs with gaps"),
+    (
+        "cuts_with_own_writes_lost",
+        "  application's unsynced data lost",
+    ),
     ("control_rounds", "control: power cuts without syncs"),
     ("control_rounds_with_loss", "  with the expected loss"),
     ("weak_controls", "  runs with too few losses"),
@@ -29,6 +33,10 @@ const COUNTS: [(&str, &str); 31] = [
     ("images_refused", "  stores refused"),
     ("images_with_loss", "  with acknowledged writes lost"),
     ("image_wrong_states", "  wrong states"),
+    (
+        "images_with_own_writes_lost",
+        "  application's unsynced data lost",
+    ),
     ("control_images", "control: images without syncs"),
     ("control_images_with_loss", "  with the expected loss"),
     ("images_unmountable", "further images that did not mount"),

@@ -11,14 +11,14 @@ use std::os::unix::fs::FileExt as _;
 
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::Locked;
-use raft_rocks::{Error, RaftStore, Result};
+use raft_rocks::{Error, RaftStore};
 use raft_rocks_testkit::disk::FileSystem;
 use raft_rocks_testkit::disk::cache::CacheDisk;
 use raft_rocks_testkit::disk::trace::{Image, Sector};
 use raft_rocks_testkit::environment::var;
 
 use super::recording::{self, Cut, Phase, Recording};
-use super::{CHILD, DISK_BYTES, Run, Setup, Syncs, Wals};
+use super::{CHILD, DISK_BYTES, OpenResult, Run, Setup, Syncs, Wals, borrowed};
 use crate::common::groups::Group;
 use crate::common::{churn, report};
 use crate::process::test_name;
@@ -83,7 +83,8 @@ impl Aim {
 struct Required {
     /// The oldest state that each group may have.
     groups: Vec<Group>,
-    /// The slots of [`Setup::acknowledged`] for the groups, the batches and the steps of [`churn`].
+    /// The slots of [`Setup::acknowledged`] for the groups, the batches, the steps of [`churn`] and
+    /// the application's own writes.
     acknowledged: Vec<u64>,
 }
 
@@ -99,12 +100,15 @@ impl Baseline {
     fn empty(setup: &Setup) -> Baseline {
         let required = Required {
             groups: setup.empty_groups(),
-            acknowledged: vec![0; setup.groups as usize + 2],
+            acknowledged: vec![0; setup.groups as usize + 3],
         };
         Baseline::new(required, setup.empty_groups())
     }
 
-    fn new(before_open: Required, recovered: Vec<Group>) -> Baseline {
+    fn new(mut before_open: Required, recovered: Vec<Group>) -> Baseline {
+        // The application's own writes may be lost already, which must not count again.
+        before_open.acknowledged[recovered.len() + 2] = 0;
+
         let mut acknowledged = before_open.acknowledged.clone();
         for (slot, group) in acknowledged.iter_mut().zip(&recovered) {
             *slot = group.done;
@@ -150,14 +154,14 @@ struct Campaign {
 
 impl Campaign {
     /// Runs a test, or its child process. Returns `None` in the child, and after a skip.
-    fn run(test: &'static str, syncs: Syncs) -> Option<Campaign> {
+    fn run(test: &'static str, syncs: Syncs, wals: Wals) -> Option<Campaign> {
         if let Ok(setup) = std::env::var(CHILD) {
             recording::child(&Setup::from_text(&setup));
             return None;
         }
 
         let mut campaign = Campaign {
-            run: Run::new(test, syncs, Wals::Recycled),
+            run: Run::new(test, syncs, wals),
             images_min: var("RAFT_ROCKS_CUT_IMAGES").unwrap_or(24),
             counts: Counts::default(),
         };
@@ -181,7 +185,9 @@ impl Campaign {
         if self.run.syncs.may_lose() {
             return self.run.seen.lost > 0;
         }
-        self.run.seen.cuts_in_recovery > 0 && self.counts.with_manifest_gap > 0
+        self.run.seen.cuts_in_recovery > 0
+            && self.counts.with_manifest_gap > 0
+            && !self.run.lacks_evidence_of_own_writes()
     }
 
     fn is_finished(&self) -> bool {
@@ -222,7 +228,7 @@ impl Campaign {
 
         let store = disk.mount_point().join("store");
         let mut setup = run.random_setup(store, disk.outside("acknowledged"));
-        if setup.memtable_bytes > 0 {
+        if setup.memtable_bytes > 0 && setup.borrowed.is_none() {
             setup.recycle_wal &= run.random.u8(..3) > 0;
             if run.random.u8(..4) == 0 {
                 setup.wal_dir = disk.mount_point().join("wal");
@@ -304,10 +310,9 @@ impl Campaign {
     fn check_image(&mut self, setup: &Setup, required: &Required) -> Option<Vec<Group>> {
         let checked = match setup.open() {
             Ok(store) => self.check_store(store, required).map(Some),
-            Err(Error(Reason::Corruption {
-                kind: CorruptionKind::Manifest,
-                ..
-            })) => self.repair_and_check(setup, required).map(|()| None),
+            Err(error) if is_torn_manifest(&*error) => {
+                self.repair_and_check(setup, required).map(|()| None)
+            }
             Err(error) => Err(error),
         };
 
@@ -322,14 +327,17 @@ impl Campaign {
         checked.ok().flatten()
     }
 
-    /// Cuts a torn MANIFEST as `raft-rocks-ctl repair --accept-loss` does. Only unsynced edits can
-    /// be torn, so the store must still have all required writes.
-    fn repair_and_check(&mut self, setup: &Setup, required: &Required) -> Result<()> {
+    /// Cuts a torn MANIFEST, in a store's own database as `raft-rocks-ctl repair --accept-loss`
+    /// does. Only unsynced edits can be torn, so the store must still have all required writes.
+    fn repair_and_check(&mut self, setup: &Setup, required: &Required) -> OpenResult<()> {
         eprintln!("repairing the MANIFEST");
-        let scratch = tempfile::tempdir().unwrap();
-        let locked = Locked::take(&setup.store)?;
-        locked.accept_loss(&locked.view(None, scratch.path())?)?;
-        drop(locked);
+        if setup.borrowed.is_some() {
+            borrowed::cut_torn_manifest(&setup.store.join("db"));
+        } else {
+            let scratch = tempfile::tempdir().unwrap();
+            let locked = Locked::take(&setup.store)?;
+            locked.accept_loss(&locked.view(None, scratch.path())?)?;
+        }
 
         self.check_store(setup.open()?, required)?;
         self.counts.repaired += 1;
@@ -337,7 +345,7 @@ impl Campaign {
     }
 
     /// Compares the store with the models, and checks that it accepts a new write.
-    fn check_store(&mut self, store: RaftStore, required: &Required) -> Result<Vec<Group>> {
+    fn check_store(&mut self, store: RaftStore, required: &Required) -> OpenResult<Vec<Group>> {
         // The trace has the exact counts at the cut, so they also limit the writes in the store.
         let counts = &required.acknowledged;
         let mut groups = required.groups.clone();
@@ -366,6 +374,7 @@ impl Campaign {
             ("images_in_manifest_sync", self.counts.in_manifest_sync),
             ("images_with_manifest_gap", self.counts.with_manifest_gap),
             ("images_repaired", self.counts.repaired),
+            ("images_with_own_writes_lost", seen.own_writes_lost),
             ("images_refused", seen.refused),
             ("images_with_loss", seen.lost),
             (
@@ -376,11 +385,36 @@ impl Campaign {
     }
 }
 
+/// Returns whether the store, or RocksDB for a borrowed database, has refused the MANIFEST.
+fn is_torn_manifest(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(error_of_rocksdb) = error.downcast_ref() {
+        return borrowed::is_torn_manifest(error_of_rocksdb);
+    }
+
+    matches!(
+        error.downcast_ref(),
+        Some(Error(Reason::Corruption {
+            kind: CorruptionKind::Manifest,
+            ..
+        }))
+    )
+}
+
 /// Each image must open with all acknowledged writes, also if the cut has interrupted a recovery or
 /// a sync of the MANIFEST.
 #[test]
 fn synced_writes_survive_loss_of_cache() {
-    if let Some(campaign) = Campaign::run(test_name!(), Syncs::Always) {
+    check_nothing_is_lost(test_name!(), Wals::Recycled);
+}
+
+/// The same for a database of the application, whose own unsynced writes some images must lose.
+#[test]
+fn synced_writes_survive_loss_of_cache_in_a_borrowed_database() {
+    check_nothing_is_lost(test_name!(), Wals::Borrowed);
+}
+
+fn check_nothing_is_lost(test: &'static str, wals: Wals) {
+    if let Some(campaign) = Campaign::run(test, Syncs::Always, wals) {
         campaign.run.seen.assert_nothing_is_lost();
         assert!(campaign.has_reached_aims(), "a kind of cut never occurred");
     }
@@ -389,7 +423,17 @@ fn synced_writes_survive_loss_of_cache() {
 /// The control: without syncs, images must lose writes, but still open in an earlier state.
 #[test]
 fn unsynced_writes_are_lost_with_cache() {
-    if let Some(campaign) = Campaign::run(test_name!(), Syncs::Never) {
+    check_control_loses_writes(test_name!(), Wals::Recycled);
+}
+
+/// The control for a database of the application.
+#[test]
+fn unsynced_writes_are_lost_with_cache_in_a_borrowed_database() {
+    check_control_loses_writes(test_name!(), Wals::Borrowed);
+}
+
+fn check_control_loses_writes(test: &'static str, wals: Wals) {
+    if let Some(campaign) = Campaign::run(test, Syncs::Never, wals) {
         assert_eq!(campaign.run.seen.refused, 0);
         assert_eq!(campaign.run.seen.wrong, 0);
         assert!(campaign.has_reached_aims(), "no image has lost a write");
