@@ -19,6 +19,12 @@
 //! /extent/<id: 8 bytes, big-endian><first index: 8 bytes, big-endian>
 //! ```
 //!
+//! A borrowed database instead has one key with the number of the store's last write:
+//!
+//! ```text
+//! /chain/<number: 8 bytes, big-endian>
+//! ```
+//!
 //! Invariants:
 //! 1. The keys of one group share a prefix that no other group's keys have.
 //! 2. Entry keys of a group sort by index, because the index is big-endian and last.
@@ -44,6 +50,10 @@ const SEGMENT_LEN: usize = 8;
 /// The key range of the segment map: all keys with the prefix `/extent/` (`0` is the byte after
 /// `/`). It sorts before the format record and the prefixes of all groups.
 pub const EXTENTS: Range<&[u8]> = b"/extent/"..b"/extent0";
+
+/// The key range of the links of the write chain: all keys with the prefix `/chain/`. It sorts
+/// before all other keys, so that no read of a group passes the tombstones of old links.
+pub(crate) const LINKS: Range<&[u8]> = b"/chain/"..b"/chain0";
 
 /// The kinds of state records. A group has at most one record of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -320,6 +330,17 @@ pub fn group_floor(id: u64) -> Vec<u8> {
     key.to_vec()
 }
 
+/// Returns the key of the link that the write with this number puts.
+pub(crate) fn link(number: u64) -> Vec<u8> {
+    [LINKS.start, &number.to_be_bytes()].concat()
+}
+
+/// Returns the number in the key of a [`link`].
+pub(crate) fn parse_link(key: &[u8]) -> Option<u64> {
+    let number = key.strip_prefix(LINKS.start)?.try_into().ok()?;
+    Some(u64::from_be_bytes(number))
+}
+
 /// A parsed key of the raft column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key<'a> {
@@ -333,8 +354,8 @@ pub enum Key<'a> {
     Metadata(u64, &'a [u8]),
 }
 
-/// Parses a key. Returns `None` for an unknown key, and also for the key of an extent and for a key
-/// that begins with a segment number.
+/// Parses a key. Returns `None` for an unknown key, and also for the key of an extent or a link,
+/// and for a key that begins with a segment number.
 pub fn parse(key: &[u8]) -> Option<Key<'_>> {
     if key == FORMAT {
         return Some(Key::Format);
@@ -407,6 +428,9 @@ pub(crate) fn group_of(key: &[u8]) -> Option<u64> {
 pub fn display(key: &[u8]) -> String {
     if let Some((group, first)) = parse_extent(key) {
         return format!("/extent/{group}/{first}");
+    }
+    if let Some(number) = parse_link(key) {
+        return format!("/chain/{number}");
     }
 
     match parse(key) {

@@ -21,6 +21,7 @@
 //! - A manual compaction or a checkpoint is about to flush. This is the *awaited* flush.
 //!
 //! In a borrowed database, the store only writes and syncs; it has no switches and no sync marker.
+//! It cannot prevent a gap between two WALs there, so it detects one by a [`chain`].
 //!
 //! # Failures
 //!
@@ -32,6 +33,7 @@
 //! Dropping a [`Wal`] does not sync it. After a close that has flushed all memtables,
 //! [`files::StaleWals`] empties the WAL files, so that the next open has nothing to read.
 
+mod chain;
 pub(crate) mod files;
 pub(super) mod length;
 pub(super) mod switch;
@@ -46,6 +48,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 
+use self::chain::WriteChain;
 use crate::error::{Error, PoisonCause, Reason, Result, RocksOp};
 use crate::files::incremental::WAL_ACTIVITY;
 use crate::files::presence::Presence;
@@ -127,6 +130,8 @@ pub(crate) struct Wal {
     pub(crate) presence: Presence,
     /// Only an [owned](Families::is_owned) database has this state.
     pub(super) owned: Option<OwnedWal>,
+    /// Only a borrowed database uses the chain.
+    pub(super) chain: WriteChain,
 }
 
 /// The state of a WAL whose files belong to the store.
@@ -219,7 +224,7 @@ impl Writer<'_> {
             }
         }
 
-        let batch = WriteBatch::from_data(joined.bytes());
+        let mut batch = WriteBatch::from_data(joined.bytes());
         let len = joined.bytes().len() as u64;
         let BatchJoiner {
             range_deletions,
@@ -236,6 +241,11 @@ impl Writer<'_> {
         let is_empty = len == HEADER_LEN as u64;
         if is_empty {
             return Ok(());
+        }
+
+        if let Layout::Borrowed = layout {
+            let extended = wal.chain.extend(&wal.families, &mut batch);
+            extended.map_err(|e| wal.fail(e))?;
         }
 
         wal.count_write(&batch, len, range_deletions);
@@ -284,6 +294,7 @@ impl Wal {
             poison: Poison::default(),
             presence,
             owned,
+            chain: WriteChain::default(),
         };
 
         // This first call records the inode of the newest WAL, so that later calls notice if the

@@ -116,8 +116,9 @@ impl RaftStore {
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// ([Durability]). They are checked once: later calls of `set_options` and families that
     /// are created later are not checked. Acknowledged writes survive a power cut, also while the
-    /// caller makes unsynced writes to other families. RocksDB can refuse to open the database,
-    /// however, if the cut has torn its MANIFEST.
+    /// caller makes unsynced writes to other families. In rare cases, however, a cut leaves a torn
+    /// MANIFEST, which RocksDB refuses, or a gap between two WALs, which this call refuses with
+    /// [`ErrorKind::Corruption`].
     ///
     /// After large deletions the store flushes and compacts this family; a close waits for that.
     ///

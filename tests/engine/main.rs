@@ -68,4 +68,5 @@ mod store_batch;
 mod sync_marker;
 mod wal_corruption;
 mod wal_dir;
+mod wal_gaps;
 mod wal_recycling;

@@ -27,7 +27,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use self::borrowed::{OwnWrites, WalMode};
+use self::borrowed::{OwnWrites, ROW_FAMILY, WalMode};
 use crate::common::groups::{Group, Place};
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
@@ -52,9 +52,6 @@ const CONTROL_LOSSES_MIN: u64 = 20;
 const CONTROL_CUTS_PER_LOSS_MAX: u64 = 5;
 /// The most cuts that a run adds until the application has both kept and lost writes of its own.
 const EXTRA_CUTS_MAX: u64 = 100;
-
-/// The family whose rows the application writes through the store.
-const ROW_FAMILY: &str = "kv";
 
 /// The group whose large entries fill memtables of the default size.
 const BULK: u64 = 600;
@@ -573,7 +570,9 @@ struct Seen {
     own_writes_kept: u64,
     /// Cuts that lost such a write after its call had returned, which shows that it was unsynced.
     own_writes_lost: u64,
-    /// Refused stores.
+    /// Stores in a borrowed database that were rightly refused for a gap between two WALs.
+    wal_gaps: u64,
+    /// Other refused stores.
     refused: u64,
     /// Cuts that lost an acknowledged write.
     lost: u64,
@@ -616,6 +615,7 @@ impl Seen {
         report::figures(&[
             ("power_cuts", self.cuts),
             ("cut_refused", self.refused),
+            ("cut_wal_gaps", self.wal_gaps),
             ("acknowledged", self.acknowledged),
             ("lost", self.lost),
             ("power_cut_wrong", self.wrong),
@@ -822,6 +822,10 @@ impl Run {
                 Ok(store.close()?)
             });
             if let Err(e) = checked {
+                if self.tolerate_wal_gap(&*e) {
+                    return;
+                }
+
                 eprintln!("refused after {setup:?}: {e}");
                 setup.keep_refused(self.test, self.seen.cuts);
                 self.seen.refused += 1;
@@ -830,6 +834,20 @@ impl Run {
             }
             assert!(!self.stop_at_first || (self.seen.lost, self.seen.wrong) == (0, 0));
         }
+    }
+
+    /// Returns whether a store was refused for a gap between the WALs of a borrowed database, and
+    /// counts that. Few cuts can leave such a gap, so frequent refusals would be false alarms.
+    fn tolerate_wal_gap(&mut self, error: &(dyn std::error::Error + 'static)) -> bool {
+        if self.borrowed.is_none() || !borrowed::is_gap_between_wals(error) {
+            return false;
+        }
+
+        eprintln!("{error}");
+        self.seen.wal_gaps += 1;
+        let limit = 2 + self.seen.cuts / 20;
+        assert!(self.seen.wal_gaps <= limit, "too many gaps between WALs");
+        true
     }
 
     /// Starts a child, cuts the power when the child asks for it, and mounts the disks again.
@@ -947,7 +965,7 @@ impl Run {
     /// Compares the application's own writes with the number of those that had `returned`.
     fn check_own_writes(&mut self, store: &RaftStore, returned: u64) {
         let Some(found) = borrowed::count_own_writes(store) else {
-            eprintln!("the application's own family is in a state that it never had");
+            eprintln!("the application's own family has a wrong value");
             self.seen.wrong += 1;
             return;
         };

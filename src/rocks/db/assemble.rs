@@ -208,8 +208,8 @@ impl Db {
     }
 
     /// Checks that a borrowed column family contains a store, or creates a store if the family is
-    /// empty and `if_missing` allows it. Unless the database is read-only, also checks that it can
-    /// delete ranges, and syncs its WAL.
+    /// empty and `if_missing` allows it. Refuses a store whose write chain has a gap. Unless the
+    /// database is read-only, also checks that it can delete ranges, and syncs its WAL.
     fn adopt_family(&self, column_family: &str, if_missing: IfMissing) -> Result<()> {
         let stored_format = self.records.record(keys::FORMAT)?;
         match &stored_format {
@@ -236,6 +236,12 @@ impl Db {
                 call: "create_with_db",
             }));
         }
+
+        let links = keys::LINKS;
+        let resume_chain = |key: &[u8], _value: &[u8]| self.wal.chain.resume_from(key);
+        let _ = self
+            .records
+            .scan_records(links.start, Some(links.end), resume_chain)?;
 
         // This check tries a range deletion, so it must wait until the family is known to have no
         // keys of the application.

@@ -10,10 +10,11 @@ use crate::parts::Part;
 use crate::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 33] = [
+const COUNTS: [(&str, &str); 35] = [
     ("kills", "killed processes"),
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
+    ("cut_wal_gaps", "  borrowed, with a gap in the WALs"),
     ("acknowledged", "  writes acknowledged"),
     ("lost", "  acknowledged writes lost"),
     ("hard_state_regressed", "  terms or votes lost"),
@@ -31,6 +32,7 @@ const COUNTS: [(&str, &str); 33] = [
     ("images_with_manifest_gap", "    with its first sector lost"),
     ("images_repaired", "  opened after a MANIFEST repair"),
     ("images_refused", "  stores refused"),
+    ("images_with_wal_gap", "  borrowed, with a gap in the WALs"),
     ("images_with_loss", "  with acknowledged writes lost"),
     ("image_wrong_states", "  wrong states"),
     (

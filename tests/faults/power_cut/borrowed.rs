@@ -8,11 +8,14 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use raft_rocks::RaftStore;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB, ErrorKind, IteratorMode, Options};
+use raft_rocks::{Error, RaftStore};
 
 /// The family that the application lends to the store.
 pub(super) const STORE_FAMILY: &str = "raft";
+/// The family whose rows the application writes through the store, in either kind of database.
+pub(super) const ROW_FAMILY: &str = "kv";
 /// The family that the application writes without the store.
 const OWN_FAMILY: &str = "own";
 /// The number of keys that the application overwrites in turn.
@@ -51,9 +54,20 @@ pub(super) fn open_database(
         options.set_write_buffer_size(memtable_bytes);
     }
 
-    let names = [STORE_FAMILY, super::ROW_FAMILY, OWN_FAMILY];
+    let names = [STORE_FAMILY, ROW_FAMILY, OWN_FAMILY];
     let families = names.map(|name| (name, options.clone()));
     DB::open_cf_with_opts(&options, path, families).map(Arc::new)
+}
+
+/// Returns whether a store in a borrowed database has found a gap between two WALs.
+pub(super) fn is_gap_between_wals(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(Error(Reason::Corruption {
+            kind: CorruptionKind::Wal,
+            ..
+        }))
+    )
 }
 
 /// Returns whether RocksDB has refused to open a database because of its MANIFEST.
@@ -88,7 +102,7 @@ pub(super) struct OwnWrites {
 impl OwnWrites {
     /// Continues after the writes that the database of `store` has.
     pub fn resume(store: &RaftStore) -> OwnWrites {
-        let count = count_own_writes(store).expect("a state that the application once had");
+        let count = count_own_writes(store).expect("intact values");
         OwnWrites {
             count: Mutex::new(count),
         }
@@ -116,21 +130,20 @@ fn value(number: u64) -> Vec<u8> {
     value
 }
 
-/// Returns how many of the application's own writes the database has. Returns `None` if it lacks a
-/// write before one that it has, or if a value is wrong.
+/// Returns the number of the newest of the application's own writes in the database, or `None` if a
+/// value is wrong. Earlier writes may be missing, because RocksDB tolerates a gap between two WALs.
 pub(super) fn count_own_writes(store: &RaftStore) -> Option<u64> {
     let db = store.raw_database();
     let family = db.cf_handle(OWN_FAMILY).unwrap();
-    let rows = db.iterator_cf(&family, IteratorMode::Start);
-    let mut found: Vec<Vec<u8>> = rows.map(|row| row.unwrap().1.into()).collect();
-    found.sort_unstable();
 
-    let Some(newest) = found.last() else {
-        return Some(0);
-    };
-    let count = u64::from_be_bytes(*newest.first_chunk()?);
-
-    let oldest = count.saturating_sub(KEYS) + 1;
-    let is_expected = found.into_iter().eq((oldest..=count).map(value));
-    is_expected.then_some(count)
+    let mut newest = 0;
+    for row in db.iterator_cf(&family, IteratorMode::Start) {
+        let (_key, found) = row.unwrap();
+        let number = u64::from_be_bytes(*found.first_chunk()?);
+        if *found != value(number) {
+            return None;
+        }
+        newest = newest.max(number);
+    }
+    Some(newest)
 }

@@ -313,6 +313,7 @@ impl Campaign {
             Err(error) if is_torn_manifest(&*error) => {
                 self.repair_and_check(setup, required).map(|()| None)
             }
+            Err(error) if self.run.tolerate_wal_gap(&*error) => Ok(None),
             Err(error) => Err(error),
         };
 
@@ -375,6 +376,7 @@ impl Campaign {
             ("images_with_manifest_gap", self.counts.with_manifest_gap),
             ("images_repaired", self.counts.repaired),
             ("images_with_own_writes_lost", seen.own_writes_lost),
+            ("images_with_wal_gap", seen.wal_gaps),
             ("images_refused", seen.refused),
             ("images_with_loss", seen.lost),
             (
