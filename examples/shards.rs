@@ -179,9 +179,8 @@ impl Store {
         let group = envelope.group;
         let message = envelope.message;
 
-        // A new replica has no rows and no members until it gets a snapshot. The tombstone stops a
-        // late message from creating a destroyed replica again, which would have lost its vote.
-        if !self.replicas.contains_key(&group) && message.to > self.tombstone(group)? {
+        // A new replica has no rows and no members until it gets a snapshot.
+        if !self.replicas.contains_key(&group) && self.may_create(group, message.to)? {
             let storage = self.store.group(group)?;
             record_replica(storage.batch(), message.to, group).write()?;
             self.start_replica(group)?;
@@ -197,6 +196,19 @@ impl Store {
         Ok(())
     }
 
+    /// Returns whether a message may create the replica `id` of a group.
+    fn may_create(&self, group: u64, id: u64) -> Result<bool> {
+        // The parent has yet to apply the split, which founds the group over its rows. An empty
+        // replica would make it delete them, and the group could be left with a single copy.
+        let mut others = self.replicas.values();
+        if others.any(|other| other.overlaps(&(group..group.saturating_add(1)))) {
+            return Ok(false);
+        }
+
+        // A late message must not create a destroyed replica again, which has lost its vote.
+        Ok(id > self.tombstone(group)?)
+    }
+
     /// Writes a snapshot to a file, and offers it to raft-rs. The leader repeats a dropped one.
     fn receive_snapshot(
         &mut self,
@@ -206,8 +218,8 @@ impl Store {
     ) -> Result<()> {
         let [end] = decode(&mut data)?;
 
-        // Another group has these rows: a parent that has not split yet, or a child if the snapshot
-        // is outdated. One of the two would write older rows over those of the other.
+        // Another group has some of these rows, such as a child if the snapshot is outdated. One of
+        // the two would write older rows over those of the other.
         let mut others = self.replicas.iter().filter(|(id, _)| **id != group);
         if others.any(|(_, other)| other.overlaps(&(group..end))) {
             return Ok(());
@@ -301,8 +313,8 @@ impl Store {
         let shrink = record_replica(applied, replica.id(), child);
         replica.keys.end = child;
 
-        // On a store that is late, the child's messages may have created it already, or it may have
-        // moved away. Its rows then come from its own leader, if at all.
+        // The child's messages may have created it while the parent waited for a snapshot, or it
+        // may have moved away. Its rows then come from its own leader, if at all.
         let is_known = self.replicas.contains_key(&child) || self.tombstone(child)? != 0;
         if is_known || !voters.contains(&self.id) {
             return Ok(shrink.delete_range(ROWS, bounds(&(child..end))).write()?);

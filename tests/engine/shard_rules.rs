@@ -10,6 +10,7 @@ use crate::shards::{Cluster, Command, Envelope, KEPT_ENTRIES, Store, store_of};
 
 const PARENT: u64 = 0;
 const CHILD: u64 = 500;
+const GRANDCHILD: u64 = 600;
 const END: u64 = 1000;
 /// A key of the child.
 const KEY: u64 = 700;
@@ -72,24 +73,84 @@ fn heartbeat(group: u64, to: u64) -> Envelope {
     }
 }
 
-/// The child's leader reaches the late store first. If the store took its snapshot, the parent
-/// would then write the value 2 over the value 3. The late split also finds the child there.
+/// Lets the child split again at `GRANDCHILD`, while its snapshot from before that split is on its
+/// way to the late store. Returns that snapshot. `KEY` is then in the grandchild, with the value 5.
+fn split_during_transfer(cluster: &mut Cluster) -> Envelope {
+    miss_split(cluster);
+    cluster.put(0..3 * KEPT_ENTRIES, 4).unwrap();
+    cluster.start_store(LATE).unwrap();
+
+    let mut snapshot = None;
+    let take_snapshot = |cluster: &mut Cluster| {
+        let is_wanted = |envelope: &mut Envelope| {
+            is_for_late_store(envelope, CHILD) && envelope.snapshot.is_some()
+        };
+        snapshot = cluster.in_transit.extract_if(.., is_wanted).last();
+        snapshot.is_some()
+    };
+    cluster.run_until(take_snapshot).unwrap();
+
+    cluster.stores.remove(&LATE);
+    cluster.put([KEY].into_iter(), 4).unwrap();
+    cluster
+        .run_until(|cluster| cluster.try_split(GRANDCHILD))
+        .unwrap();
+    cluster.put([KEY].into_iter(), 5).unwrap();
+    cluster.start_store(LATE).unwrap();
+    snapshot.unwrap()
+}
+
+/// Regression: the child's messages created empty replicas, whose parents then deleted the rows. If
+/// the leader of the parent crashed right after the split, it had the only copy.
 #[test]
-fn snapshot_of_child_waits_until_parent_has_split() {
+fn message_of_child_that_overtakes_the_split_costs_no_rows() {
     let (mut cluster, _root) = one_group();
     miss_split(&mut cluster);
     cluster.start_store(LATE).unwrap();
 
-    let mut snapshots = 0;
-    run_without(&mut cluster, PARENT, |cluster| {
-        let mut envelopes = cluster.in_transit.iter();
-        snapshots += u32::from(envelopes.any(|envelope| envelope.snapshot.is_some()));
-        snapshots == 2 || late_range_end(cluster, CHILD) == Some(END)
+    let store = cluster.stores.get_mut(&LATE).unwrap();
+    store.receive(heartbeat(CHILD, LATE)).unwrap();
+    run_without(&mut cluster, CHILD, |cluster| {
+        late_range_end(cluster, PARENT) == Some(CHILD)
     });
-    assert_eq!(late_range_end(&cluster, CHILD), Some(CHILD));
 
+    assert_eq!(cluster.stores[&LATE].rows().unwrap().get(&KEY), Some(&2));
+}
+
+/// If the store took the outdated snapshot, its value 3 would replace the value 5.
+#[test]
+fn snapshot_that_overlaps_another_group_is_dropped() {
+    let (mut cluster, _root) = one_group();
+    let snapshot = split_during_transfer(&mut cluster);
+    run_without(&mut cluster, CHILD, |cluster| {
+        late_range_end(cluster, GRANDCHILD) == Some(END)
+    });
+
+    let store = cluster.stores.get_mut(&LATE).unwrap();
+    store.receive(snapshot).unwrap();
+    store.turn().unwrap();
+
+    assert_eq!(store.rows().unwrap()[&KEY], 5);
     cluster.check().unwrap();
-    assert_eq!(cluster.stores[&LATE].rows().unwrap()[&KEY], 3);
+}
+
+#[test]
+fn late_split_skips_a_child_that_exists() {
+    let (mut cluster, _root) = one_group();
+    let snapshot = split_during_transfer(&mut cluster);
+
+    let store = cluster.stores.get_mut(&LATE).unwrap();
+    store.receive(heartbeat(GRANDCHILD, LATE)).unwrap();
+    store.receive(snapshot).unwrap();
+    let output = store.turn().unwrap();
+    cluster.in_transit.extend(output.envelopes);
+    assert_eq!(late_range_end(&cluster, CHILD), Some(END));
+
+    run_without(&mut cluster, GRANDCHILD, |cluster| {
+        late_range_end(cluster, CHILD) == Some(GRANDCHILD)
+    });
+    assert_eq!(late_range_end(&cluster, GRANDCHILD), Some(GRANDCHILD));
+    cluster.check().unwrap();
 }
 
 #[test]
