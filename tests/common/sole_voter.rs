@@ -1,8 +1,14 @@
 //! The loop of a group with one voter.
 
-use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
+use std::sync::Arc;
+
+use raft::eraftpb::{
+    ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType,
+};
 use raft::{Config, RawNode};
-use raft_rocks::{RaftMachineStorage, StateIndex, apply_conf_change};
+use raft_rocks::{
+    CatchUps, RaftMachineStorage, SnapshotRequest, StateIndex, apply_conf_change, raft_config,
+};
 
 pub type Node = RawNode<RaftMachineStorage>;
 
@@ -31,6 +37,40 @@ pub fn drain(node: &mut Node, mut on_entry: impl FnMut(&Entry, &ConfState)) {
             on_entry(entry, &members(node));
         }
         node.advance_apply();
+    }
+}
+
+/// Founds a group whose empty learner waits for a snapshot that is never produced.
+pub fn lead_waiting_learner(storage: &RaftMachineStorage) -> Node {
+    let founding = storage.batch().bootstrap_without_snapshot(([1], [2]));
+    founding.write().unwrap();
+    storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+
+    let mut node = start(storage, &raft_config(1), StateIndex::Store).unwrap();
+    node.campaign().unwrap();
+    drain(&mut node, |_, _| {});
+
+    let mut rejection = Message::default();
+    rejection.set_msg_type(MessageType::MsgAppendResponse);
+    rejection.from = 2;
+    rejection.term = node.raft.term;
+    rejection.index = 1;
+    rejection.reject = true;
+    node.step(rejection).unwrap();
+    node
+}
+
+/// Applies a command, and compacts the log if that is due.
+pub fn write_and_compact(node: &mut Node, catch_ups: &mut CatchUps, command: Vec<u8>) {
+    const KEPT_ENTRIES: u64 = 2;
+
+    node.propose(vec![], command).unwrap();
+    drain(node, |_, _| {});
+
+    let storage = node.store();
+    storage.set_applied(node.raft.raft_log.applied).unwrap();
+    if let Some(first_kept) = catch_ups.due_compaction(node, KEPT_ENTRIES) {
+        storage.compact(first_kept).unwrap();
     }
 }
 

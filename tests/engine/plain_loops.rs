@@ -5,10 +5,11 @@ use std::sync::mpsc::{Receiver, channel};
 
 use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::{RaftMachineStorage, StoreOptions, raft_config};
+use raft_rocks::{CatchUps, RaftMachineStorage, StoreOptions, raft_config};
 use raft_rocks_testkit::{DEADLINE, Effort, brief_and_thorough, scratch};
 use tempfile::TempDir;
 
+use crate::common::sole_voter::{lead_waiting_learner, write_and_compact};
 use crate::embed_async::{self, Written};
 use crate::embed_storage;
 
@@ -206,6 +207,26 @@ fn leader_keeps_limited_entries_for_a_restore_that_never_ends() {
 
     pair.run(1, 1, endless);
     assert!(pair.leader_entries() <= 2 * KEPT_ENTRIES);
+}
+
+/// Regression: under load, a compaction overtook each snapshot before it was complete.
+#[test]
+fn leader_keeps_the_entries_after_a_snapshot_that_is_being_produced() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, StoreOptions::default()).unwrap();
+    let mut node = lead_waiting_learner(&storage);
+    let mut catch_ups = CatchUps::default();
+    let pinned = node.raft.raft_log.applied;
+
+    // The ticks include a check of the quorum, at which raft-rs forgets who has been active.
+    for _ in 0..50 {
+        write_and_compact(&mut node, &mut catch_ups, b"x".into());
+        node.tick();
+        catch_ups.tick(&mut node);
+    }
+
+    let members = storage.conf_state();
+    storage.create_snapshot(pinned, &members, b"").unwrap();
 }
 
 /// The follower asks for a snapshot although it has all entries, so raft-rs ignores its response.

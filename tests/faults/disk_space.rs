@@ -9,13 +9,18 @@ mod random;
 
 use std::io::Write;
 
-use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks::{
+    BulkWrite, CatchUps, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions,
+};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::{DEADLINE, Effort, until_blocking, until_work_ends};
 
 use crate::common::disks::{leave_free, run_rounds};
 use crate::common::sizes::is_full_size;
-use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
+use crate::common::sole_voter::{lead_waiting_learner, write_and_compact};
+use crate::common::{
+    append_mib, compact_keeping, conf_state, entry, hard_state, noise, snapshot_files,
+};
 use crate::disk_full::reserved;
 
 const MIB: u64 = 1 << 20;
@@ -498,5 +503,21 @@ fn space_has_returned_when_a_reclaim_is_finished() {
         drop(full);
         until_blocking("the reclaim", || reclaim.is_finished().then_some(()));
         assert!(store.would_accept(BulkWrite::Entries, 4 * MIB));
+    });
+}
+
+/// Regression: the entries for a follower that had died during its snapshot filled the disk.
+#[test]
+fn entries_for_a_follower_give_way_to_proposals() {
+    on_disks_for(Effort::Brief, 160, |disk| {
+        let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        let mut node = lead_waiting_learner(&log);
+        let mut catch_ups = CatchUps::default();
+
+        for _ in 0..200 {
+            let space = log.store().wait_for_space(BulkWrite::Proposal, MIB);
+            assert!(fits(space), "the log is {:?}", log.log_range());
+            write_and_compact(&mut node, &mut catch_ups, noise(MIB as usize));
+        }
     });
 }
