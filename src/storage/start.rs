@@ -1,5 +1,7 @@
 //! The start of a `RawNode`, and the options with which it runs safely.
 
+use std::sync::atomic::Ordering;
+
 use raft::eraftpb::EntryType;
 use raft::{Config, RawNode};
 
@@ -63,11 +65,13 @@ pub enum StateIndex {
     /// The data is in this store, and each write of it has also recorded the
     /// [applied index](RaftMachineStorage::applied_index).
     Store,
-    /// The data is in another database, which has stored this index with it.
+    /// The data is in another database, which has stored this index with it. Store the index of
+    /// each entry, also of an empty one, because a compaction must not pass it.
     ///
     /// It may be ahead of the store's applied index, up to the end of the log. The node then starts
     /// at the store's index, because that is where the store knows the members. Skip the commands
-    /// that the data has already, but apply the configuration changes among them.
+    /// that the data has already, but apply the configuration changes among them. Until then, the
+    /// store refuses to create a snapshot, whose data would be newer than its index.
     External(u64),
 }
 
@@ -107,9 +111,20 @@ impl RaftMachineStorage {
         log.check_writable()?;
 
         let stored = log.state(GroupState::clone);
+        let state = match state {
+            StateIndex::External(index) => {
+                StateIndex::External(skip_to_next_command(log, &stored, index)?)
+            }
+            other => other,
+        };
+
         let index = checked_index(&stored, state)?;
         if index < stored.applied {
             rewind(log, &stored, index)?;
+        }
+
+        if let StateIndex::External(index) = state {
+            self.group.external_index.store(index, Ordering::Relaxed);
         }
 
         let mut config = config.clone();
@@ -122,6 +137,23 @@ impl RaftMachineStorage {
         self.wait_until_durable()?;
         RawNode::new(&config, self.clone(), logger).map_err(|error| start_error(&self, &error))
     }
+}
+
+/// Returns the last index up to the stored applied one at which the data is the same as at `index`.
+///
+/// A database that records only its commands is behind after each configuration change, and after
+/// the empty entry of each new leader.
+fn skip_to_next_command(log: &RaftLog, stored: &GroupState, mut index: u64) -> Result<u64> {
+    while index < stored.applied && index + 1 >= stored.first_index() {
+        for entry in log.fetch(index + 1, stored.applied + 1, Some(APPLY_BYTES_MAX))? {
+            let is_empty = entry.data.is_empty() && entry.context.is_empty();
+            if entry.get_entry_type() == EntryType::EntryNormal && !is_empty {
+                return Ok(index);
+            }
+            index = entry.index;
+        }
+    }
+    Ok(index)
 }
 
 /// Lowers the stored applied index to `index`, and stores the configuration at that index.

@@ -264,6 +264,11 @@ fn external_data_may_be_ahead_up_to_the_end_of_the_log() {
 
     let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
     assert_eq!(node.raft.raft_log.applied, 1);
+
+    // A follower would restore this snapshot, and apply the second command again.
+    let too_early = storage.create_snapshot(3, &ConfState::from(([1], [2])), b"ab");
+    assert_refused(too_early, ErrorKind::InvalidInput, "reached index 4");
+
     node.campaign().unwrap();
     node.propose(vec![], b"c".into()).unwrap();
     drain(&mut node, |entry, _| {
@@ -280,8 +285,8 @@ fn external_data_may_be_ahead_up_to_the_end_of_the_log() {
 #[test]
 fn external_data_may_be_behind_unless_its_members_are_unknown() {
     let mut voter = Voter::bootstrap(Records::AppliedIndex);
-    voter.write("a");
     let before_change = voter.state.index;
+    voter.write("a");
     voter.add_learner(2);
     voter.write("b");
     let mut external = voter.state.clone();
@@ -295,6 +300,22 @@ fn external_data_may_be_behind_unless_its_members_are_unknown() {
     let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
     drain(&mut node, |entry, _| external.apply(entry));
     assert_eq!(external.list, b"abcd");
+    assert_eq!(members(&node), ConfState::from(([1], [2])));
+}
+
+/// Regression: such a database could not start if the last entry was a configuration change.
+#[test]
+fn external_data_that_records_only_its_commands_is_not_behind() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("a");
+    let last_command = voter.state.index;
+    voter.add_learner(2);
+    let dir = voter.stop();
+    let storage = open(&dir);
+
+    let node = start(&storage, &raft_config(1), External(last_command)).unwrap();
+
+    assert_eq!(node.raft.raft_log.applied, last_command + 1);
     assert_eq!(members(&node), ConfState::from(([1], [2])));
 }
 
