@@ -28,6 +28,10 @@ impl<M: StateMachine> DurableNode<M> {
             }
             Content::Forward(forward) => self.appender().receive_forward(forward, report)?,
             Content::Refusal(refusal) => self.proposer.receive_refusal(&refusal),
+            Content::Turn(turn) => {
+                let election = &mut self.membership.election;
+                election.receive_turn(&mut self.raw.raft, turn);
+            }
             step_of_transfer => self.receive_transfer(step_of_transfer, report)?,
         }
 
@@ -124,14 +128,27 @@ impl<M: StateMachine> DurableNode<M> {
                 return Ok(());
             }
 
+            MessageType::MsgRequestVote if is_of_handover(&message) => {}
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                let readiness = self.backlog.readiness(raft, self.state.index());
+                let election = &mut self.membership.election;
+                election.receive_request(&mut self.raw, readiness, message, sender_report);
+                return Ok(());
+            }
+            MessageType::MsgRequestPreVoteResponse => {
+                let election = &mut self.membership.election;
+                if !election.admit_response(raft, &message, sender_report) {
+                    return Ok(());
+                }
+            }
+
             // On a follower, raft-rs would forward this request to the leader under the id of its
             // first sender. A transport that authenticates its peers takes such a message for a
             // forgery. The sender repeats the request at its next tick.
             MessageType::MsgReadIndex if !is_leader => return Ok(()),
 
             MessageType::MsgTimeoutNow => {
-                // The leader asks this node to campaign, which has to wait until its log is written
-                // and applied.
+                // The leader asks this node to campaign, which has to wait until it is ready.
                 self.membership.election.accept_handover(message);
                 return Ok(());
             }
@@ -180,6 +197,11 @@ impl<M: StateMachine> DurableNode<M> {
         self.membership
             .end_decided_roll_call(&mut self.raw, &mut self.requests);
     }
+}
+
+/// Returns whether a leader has asked for the campaign of this request for a vote.
+fn is_of_handover(request: &Message) -> bool {
+    request.context == raft::CAMPAIGN_TRANSFER
 }
 
 /// Returns whether a step of a transfer is of the current term.

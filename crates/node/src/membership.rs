@@ -9,11 +9,13 @@
 //! - [`roll_call`] holds a change of the voters until a majority of the future ones has answered.
 //! - [`data`] replicates the application's data about the members, such as their addresses.
 //! - [`election`] decides when this node may vote and campaign.
+//! - [`failover`] has the rule by which the survivors replace a lost leader.
 //! - [`handover`] passes the lead to another voter.
 
 pub(crate) mod changes;
 pub(crate) mod data;
 pub(crate) mod election;
+mod failover;
 pub(crate) mod handover;
 pub(crate) mod identity;
 pub(crate) mod roll_call;
@@ -32,6 +34,8 @@ use crate::calls::requests::{Outcome, RequestId, Requests};
 use crate::error::{Error, Result};
 use crate::guards;
 use crate::options::{NodeConfig, check_entry_size};
+use crate::random::random_id;
+use crate::ready::backlog::Readiness;
 use crate::replication::disputes::Verdict;
 use crate::replication::followers::Followers;
 
@@ -56,9 +60,11 @@ impl Membership {
         raft_config: &Config,
         identity: Identity,
     ) -> Result<Self> {
+        let random_number = u128::from_be_bytes(random_id()?) as u64;
+        let term = storage.hard_state().term;
         Ok(Membership {
             data: MembershipRecord::load(storage, config.membership_data_bytes_max())?,
-            election: Election::new(raft_config, &identity),
+            election: Election::new(raft_config, &identity, term, random_number),
             identity,
             departure: Departure::default(),
             roll_call: None,
@@ -71,9 +77,10 @@ impl Membership {
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
         followers: &mut Followers,
+        readiness: Readiness,
     ) {
         self.departure.tick();
-        self.election.tick(raw, followers);
+        self.election.tick(raw, followers, readiness);
         if let Some(roll_call) = &mut self.roll_call {
             roll_call.tick(&mut raw.raft);
         }

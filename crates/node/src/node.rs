@@ -115,7 +115,9 @@ impl<M: StateMachine> DurableNode<M> {
             node.comparison
                 .tick(&node.raw.raft, &node.state.applier.digests);
 
-            node.membership.tick(&mut node.raw, &mut node.followers);
+            let readiness = node.backlog.readiness(&node.raw.raft, node.state.index());
+            node.membership
+                .tick(&mut node.raw, &mut node.followers, readiness);
             Ok(())
         });
     }
@@ -151,10 +153,11 @@ impl<M: StateMachine> DurableNode<M> {
     /// Nothing was proposed after these errors. If the leader meets one with a forwarded command,
     /// that request ends as `Refused`.
     /// - [`ErrorKind::NotLeader`]: the node knows no [`leader`](Self::leader).
-    /// - [`ErrorKind::Busy`]: the leader is handing over, has reached `max_uncommitted_size`, or
-    ///   has a proposal that has waited for half an election timeout, apart from syncs. Or this
-    ///   node is no member, or has [`NodeConfig::in_flight_bytes`] of forwarded commands without an
-    ///   outcome. Try again later.
+    /// - [`ErrorKind::Busy`]: the leader is handing over, has reached `max_uncommitted_size`, is
+    ///   [throttled](Self::handle_readies_until) by a slow machine, or has waited for a commit for
+    ///   half an election timeout, apart from syncs. Or this node leads and has an election timeout
+    ///   of work, is no member, or has [`NodeConfig::in_flight_bytes`] of forwarded commands
+    ///   without an outcome. Try again later.
     /// - [`ErrorKind::StorageFull`]: this node, the leader or too many voters lack disk space. They
     ///   have begun to free some, so try again later.
     /// - [`ErrorKind::Rejected`]: the leader's machine has refused the command in its
@@ -304,18 +307,17 @@ impl<M: StateMachine> DurableNode<M> {
     /// Reports that the process of a node has ended, for example because its port refuses
     /// connections. Make the call after passing on the last message of that node.
     ///
-    /// If that node was the leader, this one forgets it. The remaining voter with the lowest id
-    /// then campaigns at once, and each further one two ticks later. The call is optional, but
-    /// without it a new leader takes an election timeout. A wrong report causes no election unless
-    /// a majority has lost the leader.
+    /// If that node was the leader, this one forgets it, and the survivors elect another one
+    /// without a wait for a tick. Each voter that is down or has no report can cost two ticks. The
+    /// call is optional, but without it the same happens only after an election timeout of silence.
+    /// A wrong report causes no election unless a majority has lost the leader.
     pub fn report_dead(&mut self, id: u64) {
-        self.membership
-            .election
-            .forget_leader(&mut self.raw.raft, id);
+        self.membership.election.lose_leader(&mut self.raw.raft, id);
     }
 
     /// Replaces the random election timeout by `ticks`, so that a test can repeat its run. Nodes
-    /// with the same timeout can split their votes again and again.
+    /// with the same timeout can split their votes again and again. A silent leader still counts as
+    /// [dead](Self::report_dead) after `election_tick` ticks, and this timeout begins again then.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `ticks` is outside of the range in [`NodeConfig::raft`], which
@@ -373,9 +375,11 @@ impl<M: StateMachine> DurableNode<M> {
     /// The node calls `should_pause` after each command, so each call makes progress. A typical
     /// function compares the time with a deadline a few milliseconds away. A pause leaves at most
     /// 16 MiB of entries unapplied. While the node [is paused](Self::is_paused), pass it the
-    /// waiting inputs, and repeat this call without waiting for further ones. A leader refuses
-    /// commands as [`ErrorKind::Busy`] while it, or a majority, has more than half an election
-    /// timeout of work.
+    /// waiting inputs, and repeat this call without waiting for further ones.
+    ///
+    /// A node with more than half an election timeout of work is *overloaded*. While the leader is,
+    /// or a member that it needs for a majority, it takes one command for two entries that this
+    /// node applies, and refuses the others as [`ErrorKind::Busy`].
     ///
     /// # Errors
     /// As `handle_readies`.
@@ -426,7 +430,7 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Returns the id of the leader, if this node knows one and has not stopped. A node forgets a
-    /// leader that has been silent for two election timeouts.
+    /// leader that has been silent for an election timeout.
     pub fn leader(&self) -> Option<u64> {
         if self.fuse.has_stopped() {
             return None;

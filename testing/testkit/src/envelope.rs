@@ -62,6 +62,7 @@ impl Wire {
             header.chunk.as_mut().map(|kind| &mut kind.route),
             header.forward.as_mut().map(|kind| &mut kind.route),
             header.refusal.as_mut().map(|kind| &mut kind.route),
+            header.turn.as_mut().map(|kind| &mut kind.route),
         ];
         routes.into_iter().flatten().next()
     }
@@ -76,7 +77,7 @@ impl Wire {
     }
 }
 
-/// The last five fields are a `oneof` in the node.
+/// The last six fields are a `oneof` in the node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
     #[prost(message, required, tag = "1")]
@@ -97,6 +98,8 @@ pub struct Header {
     pub forward: Option<Forward>,
     #[prost(message, optional, tag = "9")]
     pub refusal: Option<Refusal>,
+    #[prost(message, optional, tag = "10")]
+    pub turn: Option<Turn>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -235,4 +238,14 @@ pub struct Refusal {
     pub kind_code: u32,
     #[prost(string, tag = "6")]
     pub text: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Turn {
+    #[prost(message, required, tag = "1")]
+    pub route: Route,
+    #[prost(uint64, tag = "2")]
+    pub lost_leader: u64,
+    #[prost(bool, tag = "3")]
+    pub is_for_longer_log: bool,
 }

@@ -112,6 +112,9 @@ impl Peers {
 
 /// Lets the messages pass that keep a leader in office, elect one, or confirm a read.
 fn lane_of(envelope: &Envelope) -> Lane {
+    if envelope.is_turn() {
+        return Lane::Urgent;
+    }
     let Some(message) = envelope.message() else {
         return Lane::Bulk;
     };

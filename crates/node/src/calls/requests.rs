@@ -236,10 +236,16 @@ impl<T> Requests<T> {
         request.id
     }
 
-    /// Refuses a new proposal if the oldest one has waited for more than half an election timeout,
-    /// apart from syncs. Unlike a limit of bytes, this sign of overload fits links of any speed.
-    pub(crate) fn check_load(&self) -> Result<()> {
-        let Some(oldest) = self.proposals.front() else {
+    /// Refuses a new proposal if the oldest uncommitted one has waited for more than half an
+    /// election timeout, apart from syncs. Unlike a limit of bytes, this sign fits links of any
+    /// speed.
+    pub(crate) fn check_load<S: Storage>(&self, raft: &Raft<S>) -> Result<()> {
+        let commit = (raft.term, raft.raft_log.committed);
+        let is_settled = |proposal: &PendingProposal| (proposal.term, proposal.index) <= commit;
+        let Some(oldest) = self
+            .proposals
+            .get(self.proposals.partition_point(is_settled))
+        else {
             return Ok(());
         };
 
@@ -249,7 +255,7 @@ impl<T> Requests<T> {
         let waited_ticks = self.ticks - oldest.start_tick;
         if waited_ticks > self.election_ticks / 2 + sync_ticks {
             return Err(Error::busy(
-                "its oldest proposal still waits for the followers or the state machine",
+                "its oldest proposal still waits for the followers",
             ));
         }
         Ok(())

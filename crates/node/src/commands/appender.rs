@@ -35,6 +35,15 @@ pub(crate) struct Appender<'a, M: StateMachine> {
 impl<M: StateMachine> Appender<'_, M> {
     /// Appends a command of the leader's own caller, and returns the id of its request.
     pub(super) fn append_own(&mut self, command: Vec<u8>) -> Result<RequestId> {
+        // As for a proposer that has not caught up, the outcome would come too late.
+        if self
+            .backlog
+            .is_far_behind(&self.raw.raft, self.state.index())
+        {
+            let cause = "its state machine has many commands to apply";
+            return Err(Error(Reason::ProposerBusy { cause }));
+        }
+
         let command = self.checked_by_machine(command)?;
         let bytes = command.len() as u64;
         self.append(command, None)?;
@@ -111,15 +120,24 @@ impl<M: StateMachine> Appender<'_, M> {
         self.followers.check_space(raft)?;
         self.space
             .admit_proposal(raft, self.state, data.len() as u64)?;
-        self.requests.check_load()?;
-        if self.backlog.is_overloaded(raft, self.state.index()) {
-            return Err(Error::busy("its state machine has many commands to apply"));
-        }
-        self.followers.check_load(raft)?;
+        self.requests.check_load(raft)?;
+        let own_report = self.own_report();
+        self.followers.check_throttles(raft, own_report)?;
         self.departure.check_not_begun()?;
 
         let context = tag.map(Tag::encode).unwrap_or_default();
-        guards::propose_command(self.raw, context, data)
+        guards::propose_command(self.raw, context, data)?;
+        self.followers.count_command();
+        Ok(())
+    }
+
+    fn own_report(&self) -> Report {
+        let applied_index = self.state.index();
+        Report {
+            is_overloaded: self.backlog.is_overloaded(&self.raw.raft, applied_index),
+            space: self.space.free(),
+            applied_index,
+        }
     }
 }
 

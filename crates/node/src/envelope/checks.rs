@@ -34,6 +34,7 @@ pub(super) fn check_content(content: &Content) -> Result<()> {
         Content::Chunk(chunk) => (is_part_of(chunk.range(), chunk.snapshot), "chunk"),
         Content::Forward(forward) => (has_numbered_commands(forward), "forward"),
         Content::Refusal(refusal) => (refusal.first_number <= refusal.last_number, "refusal"),
+        Content::Turn(turn) => (turn.lost_leader != INVALID_ID, "turn"),
     };
 
     if is_valid && route.from != INVALID_ID && route.term > 0 {

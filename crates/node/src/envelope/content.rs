@@ -70,6 +70,7 @@ pub(crate) enum Content {
     Chunk(Chunk),
     Forward(Forward),
     Refusal(RefusedCommands),
+    Turn(Turn),
 }
 
 impl Content {
@@ -80,6 +81,7 @@ impl Content {
             Content::Chunk(chunk) => chunk.route,
             Content::Forward(forward) => forward.route,
             Content::Refusal(refusal) => refusal.route,
+            Content::Turn(turn) => turn.route,
         }
     }
 }
@@ -287,4 +289,17 @@ pub(crate) struct RefusedCommands {
     /// The text of that error.
     #[prost(string, tag = "6")]
     pub text: String,
+}
+
+/// Passes the right to campaign in a [failover](crate::membership::failover) to the receiver.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Turn {
+    #[prost(message, required, tag = "1")]
+    pub route: Route,
+    /// The leader that the sender has lost. A receiver that has just started may not know it.
+    #[prost(uint64, tag = "2")]
+    pub lost_leader: u64,
+    /// Whether the receiver has a longer log than the sender. Otherwise it has the next id.
+    #[prost(bool, tag = "3")]
+    pub is_for_longer_log: bool,
 }

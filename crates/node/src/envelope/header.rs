@@ -5,7 +5,8 @@ use raft_rocks::RaftMessage;
 
 use super::checks::malformed;
 use super::content::{
-    Attachment, Chunk, ChunkRequest, ClusterId, Content, Forward, RefusedCommands, Report, SpaceFor,
+    Attachment, Chunk, ChunkRequest, ClusterId, Content, Forward, RefusedCommands, Report,
+    SpaceFor, Turn,
 };
 use crate::error::{Error, Result};
 
@@ -22,7 +23,7 @@ pub(super) struct Header {
     #[prost(bool, tag = "4")]
     is_overloaded: bool,
 
-    #[prost(oneof = "Kind", tags = "5, 6, 7, 8, 9")]
+    #[prost(oneof = "Kind", tags = "5, 6, 7, 8, 9, 10")]
     kind: Option<Kind>,
 }
 
@@ -39,6 +40,8 @@ enum Kind {
     Forward(Forward),
     #[prost(message, tag = "9")]
     Refusal(RefusedCommands),
+    #[prost(message, tag = "10")]
+    Turn(Turn),
 }
 
 impl Header {
@@ -51,6 +54,7 @@ impl Header {
             Content::Chunk(chunk) => Kind::Chunk(chunk.clone()),
             Content::Forward(forward) => Kind::Forward(forward.clone()),
             Content::Refusal(refusal) => Kind::Refusal(refusal.clone()),
+            Content::Turn(turn) => Kind::Turn(*turn),
         };
 
         Header {
@@ -94,6 +98,7 @@ impl Header {
             Kind::Chunk(chunk) => Ok(Content::Chunk(chunk)),
             Kind::Forward(forward) => Ok(Content::Forward(forward)),
             Kind::Refusal(refusal) => Ok(Content::Refusal(refusal)),
+            Kind::Turn(turn) => Ok(Content::Turn(turn)),
         }
     }
 }

@@ -6,7 +6,7 @@ use raft::RawNode;
 use raft::eraftpb::Entry;
 use raft_rocks::RaftMachineStorage;
 
-use super::backlog::{Backlog, Pause};
+use super::backlog::{Backlog, Pause, runs};
 use crate::calls::requests::Requests;
 use crate::error::Result;
 use crate::forwarding::proposer::Proposer;
@@ -52,9 +52,8 @@ impl<M: StateMachine> Application<'_, M> {
         let required_index = self.backlog.required_index();
         let former_index = self.state.index();
 
-        // Consecutive commands share one write, and each configuration change has its own.
         let entries = self.backlog.take_entries();
-        for run in entries.chunk_by(|a, b| !is_conf_change(a) && !is_conf_change(b)) {
+        for run in runs(&entries) {
             let Some(last) = run.last() else { break };
             if pause.has_begun() && self.state.index() >= required_index {
                 break;
