@@ -93,12 +93,62 @@ fn dead_leader_is_replaced_without_a_tick() {
 }
 
 #[test]
-fn early_campaign_is_repeated_for_a_voter_with_a_late_report() {
+fn voter_with_a_late_report_answers_the_request_that_it_has_kept() {
     let mut cluster = Cluster::new(3, Place::Memory);
     kill_leader(&mut cluster, &[2]);
     assert_eq!(cluster.leader(), None);
 
     cluster.node(3).report_dead(1);
+    cluster.settle();
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+/// The last heartbeat of the leader reaches node 3 between its pre-vote and the request for its
+/// vote, as it can on a second connection. The end of that connection causes a second report.
+#[test]
+fn request_for_a_vote_is_kept_too() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
+    let mut heartbeats = cluster.output(1).into_iter();
+    let late_heartbeat = heartbeats.find(|envelope| envelope.to() == 3).unwrap();
+    cluster.stop(1);
+    cluster.node(2).report_dead(1);
+    cluster.node(3).report_dead(1);
+    while cluster.node(2).status().term == 2 {
+        cluster.exchange();
+    }
+
+    cluster.node(3).step(late_heartbeat).unwrap();
+    cluster.settle();
+    cluster.node(3).report_dead(1);
+    cluster.settle();
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+/// The runtime reports each of the two streams of a dead leader. The second report must not make a
+/// node that has voted ask for the next term, while its candidate still waits for a sync.
+#[test]
+fn repeated_report_starts_no_failover_in_the_next_term() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.lose_kind(MsgRequestVoteResponse);
+    kill_leader(&mut cluster, &[2, 3]);
+    assert_eq!(cluster.node(3).status().term, 3);
+
+    cluster.node(3).report_dead(1);
+    cluster.tick(&[3], ELECTION_TICKS / 2);
+
+    assert_eq!(cluster.node(3).status().term, 3);
+}
+
+#[test]
+fn lost_request_is_repeated_at_the_next_tick() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[2]);
+    kill_leader(&mut cluster, &[2, 3]);
+    cluster.cut_off(&[]);
+
     cluster.tick(&[2], 1);
 
     assert_eq!(cluster.node(2).leading_term(), Some(3));
@@ -106,22 +156,45 @@ fn early_campaign_is_repeated_for_a_voter_with_a_late_report() {
 
 /// Node 2 lacks the last entry, and so cannot win.
 #[test]
-fn second_voter_campaigns_two_ticks_after_the_report() {
+fn voter_with_a_shorter_log_passes_its_turn() {
     let mut cluster = Cluster::new(3, Place::Memory);
     cluster.cut_off(&[2]);
     cluster.propose(1);
     cluster.cut_off(&[]);
+
     kill_leader(&mut cluster, &[2, 3]);
 
-    cluster.tick(&[2, 3], 1);
-    assert_eq!(cluster.leader(), None);
-
-    cluster.tick(&[2, 3], 1);
     assert_eq!(cluster.node(3).leading_term(), Some(3));
 }
 
+/// Node 2 has no report.
 #[test]
-fn early_campaign_ends_after_an_election_timeout() {
+fn second_voter_campaigns_two_ticks_after_its_report() {
+    let mut cluster = Cluster::new(5, Place::Memory);
+    kill_leader(&mut cluster, &[3, 4, 5]);
+
+    cluster.tick(&[3], 1);
+    assert_eq!(cluster.leader(), None);
+
+    cluster.tick(&[3], 1);
+    assert_eq!(cluster.node(3).leading_term(), Some(3));
+}
+
+/// Node 2 would otherwise give way to the old request of node 3, which has a leader again by then.
+#[test]
+fn request_is_kept_only_for_a_turn() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.node(3).campaign();
+    cluster.settle();
+    cluster.tick(&ALL, 2 * HEARTBEAT_TICKS);
+
+    kill_leader(&mut cluster, &[2, 3]);
+
+    assert_eq!(cluster.node(2).leading_term(), Some(3));
+}
+
+#[test]
+fn failover_ends_after_an_election_timeout() {
     let mut cluster = Cluster::new(3, Place::Memory);
     kill_leader(&mut cluster, &[2]);
     cluster.tick(&[2], ELECTION_TICKS - 1);

@@ -60,6 +60,7 @@ fn envelope_of_each_kind_survives_both_decoders() {
         "heartbeat",
         "offer",
         "refusal",
+        "turn",
     ];
 
     for name in names {
@@ -70,6 +71,7 @@ fn envelope_of_each_kind_survives_both_decoders() {
         assert_eq!(envelope.wire().encode(), bytes, "{name}");
         assert_eq!(envelope.is_snapshot(), ["chunk", "offer"].contains(&name));
         assert_eq!(envelope.is_forward(), name == "forward");
+        assert_eq!(envelope.is_turn(), name == "turn");
     }
 }
 

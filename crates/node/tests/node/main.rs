@@ -22,6 +22,7 @@ mod digests;
 mod divergence;
 mod elections;
 mod envelopes;
+mod failovers;
 mod flow;
 mod forced_clusters;
 mod forwarding;

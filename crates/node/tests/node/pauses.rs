@@ -103,7 +103,7 @@ fn pause_leaves_at_most_16_mib_unapplied() {
     assert!(group.node(3).is_paused());
 }
 
-/// Node 3 cannot campaign during its backlog, and node 2 needs its vote.
+/// Node 2 needs the vote of node 3, which is overloaded.
 #[test]
 fn follower_with_a_backlog_votes_after_its_leader_has_fallen_silent() {
     let mut group = group_of(3, &[3]);

@@ -6,12 +6,13 @@
 //! time to commit a command and apply it on all members.
 //!
 //! All members propose commands. Nodes get reports of dead leaders, which are right or wrong.
+//! Without a report, they lose their leader after an election timeout of silence.
 //!
 //! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
 //! that wait for them.
 //!
-//! In each fourth run, the nodes pause after each command, and so have a backlog between their
-//! calls.
+//! In each fourth run, the machines have different speeds: each start of a node pauses after its
+//! own number of commands. Long bursts then give some of them a backlog, or overload them.
 //!
 //! One run in six begins with plain `RawNode`s, those of `examples/embed_async.rs`. After a first
 //! phase of faults all of them stop, and `DurableNode`s adopt their stores.
@@ -72,7 +73,7 @@ const INTERVAL_LEN: usize = 16;
 const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 34;
+const KINDS_OF_EVENTS: usize = 37;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -95,7 +96,9 @@ fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
         setup.place = Place::Rows;
     }
 
-    setup.pauses = seed % 4 == 3;
+    if seed % 4 == 3 {
+        setup.commands_per_call = Some(1);
+    }
     setup.is_plain = seed % 4 == 2 && setup.place != Place::Rows;
 
     // Only one seed in 50 has the default sizes, because they make each open several times slower.
@@ -237,7 +240,11 @@ impl Run {
 
     fn propose_burst(&mut self) {
         let lens = [1, self.long_len / 10, 1, 1];
-        self.propose_anywhere(&lens.map(|len| vec![b'a'; len]));
+        let mut commands = Vec::from(lens.map(|len| vec![b'a'; len]));
+        if self.cluster.setup.commands_per_call.is_some() {
+            commands.resize(self.rng.usize(4..60), vec![b'a']);
+        }
+        self.propose_anywhere(&commands);
     }
 
     /// Lets each node report its leader as dead with a chance: often if that node has stopped, and

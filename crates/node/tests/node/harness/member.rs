@@ -22,6 +22,7 @@ use super::network::{Network, Payload};
 use super::probe::Probe;
 use super::running::Running;
 use super::setup::Setup;
+use super::wire::Inspect;
 use crate::common::{copy_live, wal_files};
 
 /// The parts of a cluster that all members use.
@@ -200,6 +201,9 @@ impl Member {
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
 
         self.setup.has_waker = self.rng.u8(..3) != 0;
+        if self.setup.commands_per_call.is_some() {
+            self.setup.commands_per_call = self.rng.choice([1, 1, 2, 8, u32::MAX]);
+        }
 
         let mut points = self.stops_after;
         let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
@@ -310,9 +314,16 @@ impl Member {
             self.handle_readies(0);
         }
 
+        let shared = Rc::clone(&self.shared);
         self.input(|node| {
+            let leader = node.status().and_then(|status| status.leader);
+            let was_following = leader.is_some_and(|id| id != node.raw().raft.id);
             node.set_election_timeout(timeout);
             node.tick();
+
+            if was_following && node.raw().raft.leader_id == raft::INVALID_ID {
+                shared.count("silent leaders");
+            }
         });
     }
 
@@ -367,6 +378,12 @@ impl Member {
             assert_eq!(envelope.sender(), self.id, "{envelope:?}");
             if shared.history.is_some() && !self.setup.is_plain {
                 shared.payload.borrow_mut().record(&envelope);
+                if envelope.is_turn() {
+                    shared.count("turns");
+                }
+                if envelope.payload_bytes() < 100 && envelope.wire().header.is_overloaded {
+                    shared.count("reports of overloads");
+                }
             }
             shared.network.borrow_mut().send(self.id, envelope);
         };

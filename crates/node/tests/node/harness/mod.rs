@@ -20,6 +20,7 @@ pub mod probe;
 mod reclaiming;
 pub mod running;
 pub mod setup;
+pub mod timeline;
 pub mod wire;
 
 #[path = "../../../../../examples/embed_async.rs"]

@@ -213,7 +213,14 @@ impl Running {
                     }
                     send(envelope);
                 };
-                Ok(node.handle_readies_until(send, || setup.pauses)?)
+                let mut commands = 0;
+                let should_pause = || {
+                    commands += 1;
+                    setup
+                        .commands_per_call
+                        .is_some_and(|limit| commands >= limit)
+                };
+                Ok(node.handle_readies_until(send, should_pause)?)
             }
             Plain(node, channel, ended) => {
                 // The simulated network carries only envelopes.

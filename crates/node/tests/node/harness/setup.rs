@@ -37,8 +37,8 @@ pub struct Setup {
     pub can_freeze: bool,
     /// Whether the nodes have wakers. Their stores then sync commands only when the harness asks.
     pub has_waker: bool,
-    /// Whether the nodes pause after each command.
-    pub pauses: bool,
+    /// The commands after which a call of a node pauses. Each start in a random run draws its own.
+    pub commands_per_call: Option<u32>,
     /// Whether all nodes of a random run are the plain `RawNode` of `examples/embed_async.rs`.
     pub is_plain: bool,
 }
@@ -52,7 +52,7 @@ impl Setup {
             ballast: |_| 0,
             can_freeze: false,
             has_waker: has_waker(),
-            pauses: false,
+            commands_per_call: None,
             is_plain: false,
         }
     }
@@ -84,7 +84,7 @@ impl Setup {
             ballast,
             can_freeze: false,
             has_waker: has_waker(),
-            pauses: false,
+            commands_per_call: None,
             is_plain: false,
         }
     }

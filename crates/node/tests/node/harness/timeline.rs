@@ -1,0 +1,457 @@
+//! Nodes in simulated time with a fine resolution, for the pauses after the loss of a leader.
+//!
+//! Each node runs as in the gRPC runtime. It ticks every 100 ms in its own phase, makes up for no
+//! delayed tick, and pauses after 10 ms of commands. Commands and blocking syncs take time, in
+//! which the inputs of their node wait. A message takes half to one and a half times the mean
+//! delay, and those of one link keep their order. All options of the nodes are the defaults.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Write};
+use std::rc::Rc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks_node::{
+    Context, DurableNode, Envelope, ErrorKind, MachineResult, NodeConfig, Outcome, RequestId, Role,
+    StateMachine, Status,
+};
+use raft_rocks_testkit::environment::seed;
+use raft_rocks_testkit::{scratch, small_files};
+use tempfile::TempDir;
+
+use super::ELECTION_TICKS;
+use super::disk::{RunningSync, hold_syncs};
+
+pub const MS: Duration = Duration::from_millis(1);
+pub const TICK: Duration = Duration::from_millis(100);
+pub const ELECTION_TIMEOUT: Duration = TICK.saturating_mul(ELECTION_TICKS as u32);
+
+const APPLY_SLICE: Duration = Duration::from_millis(10);
+/// The time after which a writer repeats a refused command.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Has no state, and counts its commands.
+pub struct Counter(Rc<Cell<u32>>);
+
+impl StateMachine for Counter {
+    type Output = ();
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+        self.0.set(self.0.get() + 1);
+        Ok(())
+    }
+
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+}
+
+enum Input {
+    Message(Box<Envelope>),
+    Dead(u64),
+    /// A writer proposes its next command, or repeats a refused one.
+    Write,
+    SyncEnd,
+    /// Only makes the node take a step, as for a tick.
+    Wake,
+}
+
+/// A node with its machine and its callers.
+pub struct Host {
+    pub node: DurableNode<Counter>,
+    pub apply_time: Duration,
+    /// A host that is down loses its inputs. Its node keeps its state, as if it had restarted.
+    pub is_down: bool,
+    /// The times at which commands of this node's writers have succeeded.
+    pub successes: Vec<Duration>,
+    /// The commands of these writers that have ended with an unknown outcome.
+    pub unknown_outcomes: u64,
+    /// Whether a writer goes on after its command.
+    pub keeps_writing: bool,
+    writes: BTreeSet<RequestId>,
+    /// The commands that the present step has applied.
+    applied: Rc<Cell<u32>>,
+    next_tick: Duration,
+    busy_until: Duration,
+    sync: Option<RunningSync>,
+}
+
+/// Returns the copies of a message that arrive, each with its further delay.
+type Fault = Box<dyn FnMut(&Envelope) -> Vec<Duration>>;
+
+pub struct Timeline {
+    pub hosts: BTreeMap<u64, Host>,
+    pub now: Duration,
+    pub rng: Rng,
+    pub fault: Option<Fault>,
+    mean_delay: Duration,
+    sync_time: Duration,
+    /// The inputs of each node, by their times and the order in which they were planned.
+    inputs: BTreeMap<u64, BTreeMap<(Duration, u64), Input>>,
+    planned: u64,
+    last_arrivals: BTreeMap<(u64, u64), Duration>,
+    _root: TempDir,
+}
+
+impl Timeline {
+    /// Returns a cluster that node 1 leads. If syncs take time, the nodes have wakers.
+    pub fn new(voters: u64, mean_delay: Duration, sync_time: Duration) -> Self {
+        let root = scratch().unwrap();
+        let mut rng = Rng::with_seed(seed());
+        let ids = Vec::from_iter(1..=voters);
+
+        let mut hosts = BTreeMap::new();
+        for &id in &ids {
+            let dir = root.path().join(id.to_string());
+            let storage = RaftMachineStorage::create(dir, small_files()).unwrap();
+            let applied = Rc::default();
+            let machine = Counter(Rc::clone(&applied));
+            let config = NodeConfig::new("timeline", id);
+            let node = DurableNode::bootstrap(storage, config, machine, &ids).unwrap();
+
+            let host = Host {
+                node,
+                apply_time: Duration::ZERO,
+                is_down: false,
+                successes: Vec::new(),
+                unknown_outcomes: 0,
+                keeps_writing: false,
+                writes: BTreeSet::new(),
+                applied,
+                next_tick: TICK.mul_f64(rng.f64()),
+                busy_until: Duration::ZERO,
+                sync: None,
+            };
+            hosts.insert(id, host);
+        }
+
+        let mut timeline = Timeline {
+            inputs: ids.iter().map(|id| (*id, BTreeMap::new())).collect(),
+            hosts,
+            now: Duration::ZERO,
+            rng,
+            fault: None,
+            mean_delay,
+            sync_time,
+            planned: 0,
+            last_arrivals: BTreeMap::new(),
+            _root: root,
+        };
+        for id in ids {
+            timeline.prepare_node(id);
+        }
+
+        timeline.host(1).node.campaign();
+        timeline.wait_for_leader(0);
+        timeline.rest();
+        timeline
+    }
+
+    fn prepare_node(&mut self, id: u64) {
+        let has_slow_syncs = !self.sync_time.is_zero();
+        let timeout = self.rng.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
+        let node = &mut self.host(id).node;
+        if has_slow_syncs {
+            hold_syncs(node);
+        }
+
+        // raft-rs would draw it without a seed. Equal timeouts could collide again and again.
+        node.set_election_timeout(timeout - timeout % 5 + id as usize % 5)
+            .unwrap();
+    }
+
+    pub fn host(&mut self, id: u64) -> &mut Host {
+        self.hosts.get_mut(&id).unwrap()
+    }
+
+    pub fn status(&self, id: u64) -> Status {
+        self.hosts[&id].node.status()
+    }
+
+    /// Returns the entries in the log of a node that its machine has not applied.
+    pub fn backlog(&self, id: u64) -> u64 {
+        let status = self.status(id);
+        status.last_index - status.applied_index
+    }
+
+    /// Returns the running node that leads in the highest term.
+    pub fn leader(&self) -> Option<u64> {
+        let running = self.hosts.values().filter(|host| !host.is_down);
+        let statuses = running.map(|host| host.node.status());
+        let leaders = statuses.filter(|status| status.role == Role::Leader);
+        leaders
+            .max_by_key(|status| status.term)
+            .map(|status| status.id)
+    }
+
+    fn plan(&mut self, id: u64, time: Duration, input: Input) {
+        self.planned += 1;
+        let inputs = self.inputs.get_mut(&id).unwrap();
+        inputs.insert((time, self.planned), input);
+    }
+
+    fn delay(&mut self) -> Duration {
+        self.mean_delay.mul_f64(0.5 + self.rng.f64())
+    }
+
+    /// Starts writers on a node. Each waits for one command at a time.
+    pub fn start_writers(&mut self, id: u64, count: u64) {
+        self.host(id).keeps_writing = true;
+        for _ in 0..count {
+            self.plan(id, self.now, Input::Write);
+        }
+    }
+
+    /// Proposes commands on a node, and does not repeat those that it refuses.
+    pub fn propose(&mut self, id: u64, count: u64) {
+        for _ in 0..count {
+            drop(self.host(id).node.propose("x"));
+        }
+        self.plan(id, self.now, Input::Wake);
+    }
+
+    pub fn deliver(&mut self, envelope: Envelope) {
+        self.plan(envelope.to(), self.now, Input::Message(envelope.into()));
+    }
+
+    pub fn report_dead(&mut self, id: u64, dead_id: u64, delay: Duration) {
+        self.plan(id, self.now + delay, Input::Dead(dead_id));
+    }
+
+    /// Restarts a node from its store, so that it knows no leader.
+    pub fn restart(&mut self, id: u64) {
+        let mut host = self.hosts.remove(&id).unwrap();
+        let storage = host.node.storage().clone();
+        drop(host.node);
+
+        let machine = Counter(Rc::clone(&host.applied));
+        host.node =
+            DurableNode::restart(storage, NodeConfig::new("timeline", id), machine).unwrap();
+        host.writes.clear();
+        self.hosts.insert(id, host);
+        self.prepare_node(id);
+    }
+
+    /// Cuts the power of a node, which loses a random part of its messages in transit. Returns the
+    /// time of its last message to each other node.
+    pub fn cut(&mut self, lost: u64) -> BTreeMap<u64, Duration> {
+        self.host(lost).is_down = true;
+
+        let mut ends = BTreeMap::new();
+        for id in Vec::from_iter(self.hosts.keys().copied()) {
+            let end = self.delay();
+            let now = self.now;
+            self.inputs
+                .get_mut(&id)
+                .unwrap()
+                .retain(|(time, _), input| {
+                    let is_its =
+                        matches!(input, Input::Message(envelope) if envelope.sender() == lost);
+                    !is_its || *time <= now + end
+                });
+            ends.insert(id, end);
+        }
+        ends
+    }
+
+    /// Kills a node. As in the runtime, each other one learns of that 2 to 4 ms and a round trip
+    /// after its last message.
+    pub fn kill(&mut self, lost: u64) {
+        for (id, end) in self.cut(lost) {
+            let probe = MS.mul_f64(2.0 + 2.0 * self.rng.f64());
+            let delay = end + probe + self.delay() + self.delay();
+            self.report_dead(id, lost, delay);
+        }
+    }
+
+    /// Brings all nodes back, and waits until they have caught up, and for a random further time.
+    pub fn rest(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.is_down = false;
+        }
+
+        self.run_until(|timeline| {
+            let Some(leader) = timeline.leader() else {
+                return false;
+            };
+            let last_index = timeline.status(leader).last_index;
+            let mut statuses = timeline.hosts.values().map(|host| host.node.status());
+            statuses
+                .all(|status| status.applied_index == last_index && status.leader == Some(leader))
+        });
+        let further_time = TICK.mul_f64(2.0 * self.rng.f64());
+        self.run_for(further_time);
+    }
+
+    /// Runs until a leader after `term` has committed an entry, and returns the time until then.
+    pub fn wait_for_leader(&mut self, term: u64) -> Duration {
+        self.run_until(|timeline| {
+            timeline.hosts.values().any(|host| {
+                let raft = &host.node.raw().raft;
+                raft.leader_id == raft.id && raft.term > term && raft.commit_to_current_term()
+            })
+        })
+    }
+
+    pub fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.next_step().0 <= end {
+            self.step();
+        }
+        self.now = end;
+    }
+
+    /// Runs until `condition` holds, and returns the time until then.
+    #[track_caller]
+    pub fn run_until(&mut self, condition: impl Fn(&Timeline) -> bool) -> Duration {
+        let start = self.now;
+        while !condition(self) {
+            assert!(
+                self.now - start < 200 * ELECTION_TIMEOUT,
+                "the condition never holds"
+            );
+            self.step();
+        }
+        self.now - start
+    }
+
+    /// Returns the time and the node of the next step.
+    fn next_step(&self) -> (Duration, u64) {
+        let steps = self.hosts.iter().map(|(id, host)| {
+            let next_input = self.inputs[id].keys().next().map(|(time, _)| *time);
+            let due = next_input.unwrap_or(host.next_tick).min(host.next_tick);
+            (due.max(host.busy_until), *id)
+        });
+        steps.min().unwrap()
+    }
+
+    /// Lets the next node take its inputs and its tick, and handle its Readies.
+    fn step(&mut self) {
+        let (time, id) = self.next_step();
+        self.now = self.now.max(time);
+        let now = self.now;
+
+        let inputs = self.inputs.get_mut(&id).unwrap();
+        let later_inputs = inputs.split_off(&(now, u64::MAX));
+        for input in std::mem::replace(inputs, later_inputs).into_values() {
+            self.take_input(id, input);
+        }
+
+        let jitter = MS.mul_f64(self.rng.f64());
+        let host = self.host(id);
+        let is_tick_due = now >= host.next_tick;
+        if is_tick_due {
+            host.next_tick = now + TICK + jitter;
+        }
+        if host.is_down {
+            return;
+        }
+
+        if is_tick_due {
+            host.node.tick();
+        }
+        self.handle_readies(id);
+    }
+
+    fn take_input(&mut self, id: u64, input: Input) {
+        let host = self.hosts.get_mut(&id).unwrap();
+        match input {
+            Input::SyncEnd => host.sync.take().unwrap().finish(host.node.storage()),
+            _ if host.is_down => {}
+            Input::Message(envelope) => host.node.step(*envelope).unwrap(),
+            Input::Dead(dead_id) => host.node.report_dead(dead_id),
+            Input::Write if host.keeps_writing => match host.node.propose("x") {
+                Ok(request) => drop(host.writes.insert(request)),
+                Err(error) => {
+                    assert!(matches!(
+                        error.kind(),
+                        ErrorKind::Busy | ErrorKind::NotLeader
+                    ));
+                    self.plan(id, self.now + RETRY_DELAY, Input::Write);
+                }
+            },
+            Input::Write | Input::Wake => {}
+        }
+    }
+
+    fn handle_readies(&mut self, id: u64) {
+        let host = self.hosts.get_mut(&id).unwrap();
+        let store = host.node.storage().store().clone();
+        let earlier_syncs = store.stats().syncs;
+        host.applied.set(0);
+
+        let applying_time = || host.apply_time * host.applied.get();
+        let clock = || {
+            let syncs = (store.stats().syncs - earlier_syncs) as u32;
+            self.now + applying_time() + self.sync_time * syncs
+        };
+        let mut sent = Vec::new();
+        let send = |envelope| sent.push((clock(), envelope));
+        let outcomes = host
+            .node
+            .handle_readies_until(send, || applying_time() >= APPLY_SLICE);
+        let end = clock();
+        host.busy_until = end;
+
+        let mut next_inputs = Vec::new();
+        for (request, outcome) in outcomes.unwrap() {
+            if !host.writes.remove(&request) {
+                continue;
+            }
+
+            let mut delay = Duration::ZERO;
+            match outcome {
+                Outcome::Applied(()) => host.successes.push(end),
+                Outcome::Unknown => host.unknown_outcomes += 1,
+                _ => delay = RETRY_DELAY,
+            }
+            next_inputs.push((end + delay, Input::Write));
+        }
+
+        if host.node.is_paused() {
+            next_inputs.push((end, Input::Wake));
+        }
+        if !self.sync_time.is_zero() && host.sync.is_none() {
+            host.sync = RunningSync::begin(&host.node);
+            if host.sync.is_some() {
+                next_inputs.push((end + self.sync_time, Input::SyncEnd));
+            }
+        }
+
+        for (time, input) in next_inputs {
+            self.plan(id, time, input);
+        }
+        for (time, envelope) in sent {
+            self.send(time, envelope);
+        }
+    }
+
+    fn send(&mut self, time: Duration, envelope: Envelope) {
+        let to = envelope.to();
+        if !self.hosts.contains_key(&to) {
+            return;
+        }
+
+        let arrival = time + self.delay();
+        let last_arrival = self
+            .last_arrivals
+            .entry((envelope.sender(), to))
+            .or_default();
+        *last_arrival = arrival.max(*last_arrival);
+        let arrival = *last_arrival;
+
+        let further_delays = match &mut self.fault {
+            Some(fault) => fault(&envelope),
+            None => vec![Duration::ZERO],
+        };
+        for delay in further_delays {
+            self.plan(to, arrival + delay, Input::Message(envelope.clone().into()));
+        }
+    }
+}
