@@ -19,8 +19,12 @@ use std::time::Duration;
 /// The part of an election timeout that the commands of one node may take to apply. Three nodes
 /// thus stay below the limit of the leader, which is a half.
 const WORK_DIVISOR: u32 = 8;
-/// A command needs this many times its expected wait before its deadline.
-const SAFETY_FACTOR: u32 = 3;
+/// A command needs this many times the machine's work ahead of it before its deadline.
+const WORK_SAFETY_FACTOR: u32 = 3;
+/// A command needs its own latency, and this many times that of the commands ahead of it, before
+/// its deadline. On a slow link the estimate is exact, so the factor is the only margin. A higher
+/// one would keep commands from overlapping on a long link, where overlapping costs nothing.
+const LATENCY_SAFETY_FACTOR: u64 = 2;
 /// The least window, in slots. With the default timeout, the first burst on three nodes succeeds if
 /// its commands take up to 400 ms each.
 const WINDOW_MIN: u64 = 8;
@@ -78,19 +82,20 @@ impl Admission {
         }
     }
 
-    /// Returns whether a command may begin now, if its deadline is `time_left` away.
-    pub(super) fn admits(&self, load: Load, time_left: Duration) -> bool {
-        let mut expected_wait = self.work_ahead(load);
+    /// Returns whether a command of `len` bytes may begin now, if its deadline is `time_left` away.
+    pub(super) fn admits(&self, load: Load, len: usize, time_left: Duration) -> bool {
+        let mut required_time = self.work_ahead(load).saturating_mul(WORK_SAFETY_FACTOR);
 
         // A slow link or disk shows only in the latency. Assume the worst, that it grows with the
         // commands in progress. If it does not, the next success corrects the estimate.
         if self.commands > 0 {
-            expected_wait = expected_wait.max(times(self.slot_time, self.used_slots + 1));
+            let slots = LATENCY_SAFETY_FACTOR * self.used_slots + slots_of(len);
+            required_time = required_time.max(times(self.slot_time, slots));
         }
 
         self.used_slots < self.window_slots
             && !self.is_machine_saturated(load)
-            && expected_wait.saturating_mul(SAFETY_FACTOR) <= time_left
+            && required_time <= time_left
     }
 
     /// Returns whether the machine has so much work that it explains why commands wait.
@@ -111,7 +116,7 @@ impl Admission {
 
     /// Counts a command of `len` bytes that has begun.
     pub(super) fn begin(&mut self, len: usize) -> Admitted {
-        let slots = 1 + (len / SLOT_BYTES) as u64;
+        let slots = slots_of(len);
         self.commands += 1;
         self.used_slots += slots;
         self.peak_slots = self.peak_slots.max(self.used_slots);
@@ -143,12 +148,18 @@ impl Admission {
     }
 }
 
+fn slots_of(len: usize) -> u64 {
+    1 + (len / SLOT_BYTES) as u64
+}
+
 fn times(time: Duration, count: u64) -> Duration {
     time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
@@ -168,7 +179,7 @@ mod tests {
     /// Begins commands as long as they are admitted, lets all succeed, and returns their number.
     fn round(admission: &mut Admission, len: usize, apply_time: Duration) -> u64 {
         let mut begun = Vec::new();
-        while admission.admits(load(0, apply_time), TIMEOUT) {
+        while admission.admits(load(0, apply_time), len, TIMEOUT) {
             begun.push(admission.begin(len));
         }
 
@@ -225,17 +236,17 @@ mod tests {
     #[test]
     fn command_waits_unless_the_work_ahead_ends_well_before_its_deadline() {
         let mut admission = admission();
-        assert!(admission.admits(load(100, 5 * MS), 1500 * MS));
-        assert!(!admission.admits(load(101, 5 * MS), 1500 * MS));
+        assert!(admission.admits(load(100, 5 * MS), 1, 1500 * MS));
+        assert!(!admission.admits(load(101, 5 * MS), 1, 1500 * MS));
 
         // A slow disk or link shows only in the latency.
         let slow = admission.begin(1);
         succeed(&mut admission, slow, 600 * MS);
         let next = admission.begin(1);
-        assert!(!admission.admits(load(1, MS), 1500 * MS));
+        assert!(!admission.admits(load(1, MS), 1, 1500 * MS));
 
         admission.end(next);
-        assert!(admission.admits(load(0, TIMEOUT), MS));
+        assert!(admission.admits(load(0, TIMEOUT), 1, MS));
     }
 
     /// Regression: after one quick command on an idle link, the whole window began at once, and its
@@ -250,7 +261,113 @@ mod tests {
         let alone = admission.begin(1);
         succeed(&mut admission, alone, 50 * MS);
 
-        // These take a third of the timeout.
-        assert_eq!(round(&mut admission, 1, Duration::ZERO), 66);
+        // These take half of the timeout.
+        assert_eq!(round(&mut admission, 1, Duration::ZERO), 100);
+    }
+
+    #[test]
+    fn large_command_needs_the_time_for_its_own_bytes() {
+        let len = 4 << 20;
+        let mut admission = admission();
+        admission.window_slots = 1000;
+        let alone = admission.begin(len);
+        succeed(&mut admission, alone, 4000 * MS);
+
+        admission.begin(len);
+        assert!(admission.admits(load(1, MS), 1, TIMEOUT));
+        assert!(!admission.admits(load(1, MS), len, TIMEOUT));
+    }
+
+    /// The reason for the latency of a simulated command.
+    #[derive(Clone, Copy)]
+    enum Link {
+        /// Any number of commands can overlap.
+        Long,
+        /// Each command waits for the earlier ones.
+        Slow,
+    }
+
+    /// A simulated command that has not begun.
+    struct Waiting {
+        deadline: Duration,
+        withdrawal: Duration,
+    }
+
+    impl Waiting {
+        fn new(now: Duration, deadline: Duration) -> Waiting {
+            Waiting {
+                deadline,
+                withdrawal: now + (deadline - now) / 2,
+            }
+        }
+    }
+
+    /// Lets 32 callers repeat commands of 205 ms for 10 s, after a single one on an idle node.
+    /// Returns the successes, and asserts that no command ends after its deadline.
+    fn simulate(link: Link, timeout: Duration) -> u64 {
+        let latency = 205 * MS;
+        let mut admission = admission();
+        let alone = admission.begin(1);
+        succeed(&mut admission, alone, latency);
+
+        let mut waiting = VecDeque::new();
+        let mut begun = VecDeque::new();
+        let mut successes = 0;
+
+        for now in (0..10_000).map(|millis| millis * MS) {
+            while let Some(&(command, since, end)) = begun.front()
+                && end <= now
+            {
+                begun.pop_front();
+                succeed(&mut admission, command, now - since);
+                successes += 1;
+            }
+
+            // A caller withdraws its command after half of its time, and queues it again.
+            let (overdue, patient) = waiting
+                .into_iter()
+                .partition(|command: &Waiting| command.withdrawal <= now);
+            waiting = patient;
+            for command in overdue {
+                if now + 100 * MS < command.deadline {
+                    waiting.push_back(Waiting::new(now, command.deadline));
+                }
+            }
+            while waiting.len() + begun.len() < 32 {
+                waiting.push_back(Waiting::new(now, now + timeout));
+            }
+
+            while let Some(&Waiting { deadline, .. }) = waiting.front()
+                && admission.admits(load(0, Duration::ZERO), 1, deadline - now)
+            {
+                let end = match (link, begun.back()) {
+                    (Link::Slow, Some(&(_, _, last_end))) => last_end + latency,
+                    _ => now + latency,
+                };
+
+                assert!(end <= deadline);
+                waiting.pop_front();
+                begun.push_back((admission.begin(1), now, end));
+            }
+        }
+        successes
+    }
+
+    /// Regression: one command ran at a time, so no success could correct the estimate.
+    #[test]
+    fn commands_overlap_on_a_long_link_with_a_timeout_of_five_round_trips() {
+        let impatient = simulate(Link::Long, 1000 * MS);
+        let patient = simulate(Link::Long, 2000 * MS);
+
+        println!("{impatient} successes against {patient}");
+        assert!(patient >= 1400);
+        assert!(10 * impatient >= 9 * patient);
+    }
+
+    #[test]
+    fn slow_link_stays_busy_and_delays_no_command_beyond_its_deadline() {
+        for timeout in [1000 * MS, 2000 * MS, 5000 * MS] {
+            assert_eq!(simulate(Link::Slow, timeout), 48);
+        }
     }
 }

@@ -68,7 +68,7 @@ impl Commands {
 
         // The deadline of an abandoned command must not hold up the later ones.
         let time_left = oldest.deadline.saturating_duration_since(now);
-        oldest.reply.is_abandoned() || self.admission.admits(load, time_left)
+        oldest.reply.is_abandoned() || self.admission.admits(load, oldest.command.len(), time_left)
     }
 
     /// Proposes the admitted commands, at most until `deadline`. Returns only the errors that have

@@ -224,3 +224,21 @@ async fn long_round_trip_carries_the_window_at_full_size() {
         assert_eq!(results.unknown + results.without_effect, 0);
     }
 }
+
+/// Regression: with the shorter timeout, one command ran at a time.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half a minute"]
+async fn short_timeout_keeps_the_rate_of_a_long_round_trip_at_full_size() {
+    let mut rates = Vec::new();
+    for timeout in [1, 2].map(Duration::from_secs) {
+        let cluster = form_behind::<Slow>(f64::INFINITY, Duration::from_millis(100)).await;
+        let node = cluster.node(1).with_timeout(timeout);
+        cluster.node(1).propose([0]).await.unwrap();
+
+        let (results, rate) = run_clients(&[&node], 32, &[0], Duration::from_secs(10)).await;
+        println!("timeout of {timeout:?}: {rate:.0}/s, {results:?}");
+        rates.push(rate);
+    }
+
+    assert!(rates[0] >= 0.9 * rates[1]);
+}
