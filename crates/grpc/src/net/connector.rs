@@ -10,7 +10,8 @@
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
-use std::io::ErrorKind::ConnectionRefused;
+use std::io;
+use std::io::ErrorKind::{ConnectionRefused, ConnectionReset};
 use std::net::SocketAddr;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -18,7 +19,8 @@ use std::time::Duration;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
@@ -40,6 +42,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBES: u32 = 3;
 /// The pauses before the attempts of [`refuses_connections`].
 const REFUSAL_PAUSES_MS: [u64; 3] = [2, 10, 50];
+/// The time for which a silent address may delay the use of another address of the same name.
+const ADDRESS_LAG: Duration = Duration::from_millis(20);
 
 /// Returns a channel that connects at its first use. With TLS, the receiver needs the certificate
 /// of the node `number`, or without a number that of any node.
@@ -91,13 +95,40 @@ pub(crate) async fn refuses_connections(address: &str) -> bool {
 
     for pause_ms in REFUSAL_PAUSES_MS {
         sleep(Duration::from_millis(pause_ms)).await;
-        if let Ok(Err(error)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(&sockets[..])).await
-            && error.kind() == ConnectionRefused
-        {
+        if is_refused(sockets.iter().copied().map(TcpStream::connect)).await {
             return true;
         }
     }
     false
+}
+
+/// Makes the `connections` to all addresses of a name at once. Returns whether one is refused, and
+/// none is accepted.
+///
+/// A running node may listen on only one of its addresses, so the first refusal proves nothing yet.
+/// The others then get the time that it has taken, and [`ADDRESS_LAG`], before they count as
+/// silent.
+async fn is_refused<T: Send + 'static>(
+    connections: impl IntoIterator<Item = impl Future<Output = io::Result<T>> + Send + 'static>,
+) -> bool {
+    let started = Instant::now();
+    let mut deadline = started + CONNECT_TIMEOUT;
+    let mut connections = JoinSet::from_iter(connections);
+    let mut has_refusal = false;
+
+    while let Ok(Some(Ok(result))) = timeout_at(deadline, connections.join_next()).await {
+        match result.map_err(|error| error.kind()) {
+            // A reset comes from a port that has accepted the connection, and has closed since.
+            Ok(_) | Err(ConnectionReset) => return false,
+            Err(ConnectionRefused) => {
+                has_refusal = true;
+                deadline = deadline.min(Instant::now() + started.elapsed() + ADDRESS_LAG);
+            }
+            // An address without a route says nothing about the process.
+            Err(_) => {}
+        }
+    }
+    has_refusal
 }
 
 /// A resolver that returns the result of an earlier lookup.
@@ -147,6 +178,10 @@ fn connector<R>(resolver: R) -> HttpConnector<R> {
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
 
+    // By default, a silent address delays those of the other IP family by 300 ms, which an election
+    // would have to wait for after a restart.
+    connector.set_happy_eyeballs_timeout(Some(ADDRESS_LAG));
+
     // The idle time before the first probe and the wait after each probe add up to
     // `SILENCE_TIMEOUT`. The kernel counts them in whole seconds.
     let probe_interval = SILENCE_TIMEOUT / (PROBES + 1);
@@ -171,4 +206,51 @@ fn with_pings(endpoint: Endpoint) -> Endpoint {
     endpoint
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(timeout)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind::{self, NetworkUnreachable};
+
+    use super::*;
+
+    const SILENT: (u64, Option<ErrorKind>) = (60_000, Some(ErrorKind::TimedOut));
+    const NO_ROUTE: (u64, Option<ErrorKind>) = (0, Some(NetworkUnreachable));
+    const REFUSES: (u64, Option<ErrorKind>) = (30, Some(ConnectionRefused));
+
+    /// Simulates addresses that each answer after some milliseconds, with an error unless they
+    /// accept. Returns the result of `is_refused`, and its simulated milliseconds.
+    async fn ask(answers: [(u64, Option<ErrorKind>); 2]) -> (bool, u128) {
+        let connections = answers.map(async |(millis, error)| {
+            sleep(Duration::from_millis(millis)).await;
+            match error {
+                Some(kind) => Err(kind.into()),
+                None => Ok(()),
+            }
+        });
+
+        let started = Instant::now();
+        (is_refused(connections).await, started.elapsed().as_millis())
+    }
+
+    /// Regression: only the error of the last address counted, and a silent one hid all later ones.
+    #[tokio::test(start_paused = true)]
+    async fn refusal_counts_next_to_an_unusable_address() {
+        assert_eq!(ask([REFUSES, NO_ROUTE]).await, (true, 30));
+        assert_eq!(ask([NO_ROUTE, REFUSES]).await, (true, 30));
+        assert_eq!(ask([REFUSES, SILENT]).await, (true, 80));
+        assert_eq!(ask([SILENT, REFUSES]).await, (true, 80));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_that_listens_on_the_slower_of_its_addresses_is_not_dead() {
+        assert_eq!(ask([REFUSES, (70, None)]).await, (false, 70));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_without_a_refusal_is_not_dead() {
+        assert_eq!(ask([NO_ROUTE, SILENT]).await, (false, 2000));
+        assert_eq!(ask([SILENT, (1, None)]).await, (false, 1));
+        assert_eq!(ask([SILENT, (1, Some(ConnectionReset))]).await, (false, 1));
+    }
 }
