@@ -157,6 +157,8 @@ pub(crate) enum Arrival {
     Message(Box<Envelope>),
     /// The process of the node with this Raft id has ended.
     Dead(u64),
+    /// A process of the node with this Raft id has opened its first stream to this node.
+    Started(u64),
 }
 
 /// The queues of the node's thread.

@@ -6,6 +6,7 @@
 //!
 //! A stream fails if its receiver refuses it, for instance because another node has that address by
 //! now, or returns no [receipt](super::frames) for too long. The next stream has a new connection.
+//! It follows after a back-off of one to two ticks, or as soon as the receiver has started again.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -130,6 +131,16 @@ impl Link {
         self.urgent.take_failure();
         self.bulk.take_failure()
     }
+
+    /// Replaces the failed streams without waiting for the ends of their pauses. Returns whether
+    /// the bulk stream was one of them.
+    pub(crate) fn end_back_off(&mut self) -> bool {
+        self.urgent.end_back_off();
+        let has_bulk_failed = self.bulk.end_back_off();
+
+        self.connect();
+        has_bulk_failed
+    }
 }
 
 impl Sender {
@@ -165,6 +176,12 @@ impl Sender {
     fn take_failure(&mut self) -> bool {
         self.stream
             .take_if(|stream| stream.task.is_finished())
+            .is_some()
+    }
+
+    fn end_back_off(&mut self) -> bool {
+        self.stream
+            .take_if(|stream| stream.queue.is_closed())
             .is_some()
     }
 }

@@ -213,22 +213,28 @@ impl PeerService {
 
         let instance = header.as_ref().map(|header| header.instance.clone());
         let sender = check_header(shared, header, certified)?;
-        self.report_restart(&sender, instance.unwrap_or_default())
+        self.report_start(&sender, instance.unwrap_or_default())
             .await;
         Ok((sender, frames))
     }
 
-    /// Tells the node if a stream proves that an earlier process of its sender has ended. After a
-    /// quick restart, or behind a proxy, the port of that process has refused no connection.
-    async fn report_restart(&self, sender: &Contact, instance: String) {
+    /// Tells the node if a stream is the first one of its sender's process, and if that proves the
+    /// end of an earlier process. After a quick restart, or behind a proxy, the port of that
+    /// process has refused no connection.
+    async fn report_start(&self, sender: &Contact, instance: String) {
         if self.shared.address_book.lock().check(sender).is_err() {
             return;
         }
 
         let earlier = self.instances.lock().insert(sender.id, instance.clone());
-        if earlier.is_some_and(|earlier| earlier != instance) {
-            self.report_dead(sender).await;
+        if earlier == Some(instance) {
+            return;
         }
+
+        if earlier.is_some() {
+            self.report(Arrival::Dead(sender.id)).await;
+        }
+        self.report(Arrival::Started(sender.id)).await;
     }
 
     /// Passes the messages of a stream to the node, and confirms their arrival. Stops reading while
@@ -263,13 +269,12 @@ impl PeerService {
 
         if may_lead && refuses_connections(&sender.address).await {
             log::info!("node {} refuses connections", sender.number);
-            self.report_dead(sender).await;
+            self.report(Arrival::Dead(sender.id)).await;
         }
     }
 
-    async fn report_dead(&self, node: &Contact) {
+    async fn report(&self, arrival: Arrival) {
         let reservation = self.shared.intake.messages.reserve(0).await;
-        let arrival = Arrival::Dead(node.id);
         self.shared.mailbox.push_arrival(arrival, reservation);
     }
 

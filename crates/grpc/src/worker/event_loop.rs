@@ -68,6 +68,7 @@ impl<M: Machine> EventLoop<M> {
                 match arrival {
                     Arrival::Message(envelope) => self.receive(*envelope)?,
                     Arrival::Dead(id) => self.node.report_dead(id),
+                    Arrival::Started(id) => self.greet(id),
                 }
             }
 
@@ -138,6 +139,19 @@ impl<M: Machine> EventLoop<M> {
             Ok(()) => {}
         }
         Ok(())
+    }
+
+    /// Prepares a node that has just started for an election, which may begin before the next tick.
+    /// That node needs the messages of this one, and has to know the leader to notice its death.
+    fn greet(&mut self, id: u64) {
+        if self.peers.end_back_off(id) {
+            self.node.report_unreachable(id);
+        }
+
+        // A read makes the leader send heartbeats at once. No caller waits for its outcome.
+        if self.node.leading_term().is_some() {
+            self.node.read();
+        }
     }
 
     /// Refreshes `is_corrupt`, and ticks the node, its commands, its links and the reconciler.

@@ -93,6 +93,11 @@ impl Peers {
         }
     }
 
+    /// Replaces the failed streams to a node at once. Returns whether they can have lost entries.
+    pub(super) fn end_back_off(&mut self, id: u64) -> bool {
+        self.link_to(id).is_some_and(Link::end_back_off)
+    }
+
     /// Returns the link to another node, which it creates if that node's address is known.
     fn link_to(&mut self, id: u64) -> Option<&mut Link> {
         let vacant = match self.links.entry(id) {

@@ -187,7 +187,7 @@ impl Requests {
 
     /// Responds to the caller of a request that has ended, or queues its query.
     pub(super) fn end<T>(&mut self, request: RequestId, outcome: Outcome<T>) {
-        // No caller waits for the leader's own changes of the members.
+        // No caller waits for the leader's own reads and changes of the members.
         let Some(pending) = self.pending.remove(&request) else {
             return;
         };

@@ -82,6 +82,33 @@ async fn commands_of_a_follower_outlast_a_stop_of_the_leader() {
     assert_eq!(count(cluster.node(2), "x").await, successes);
 }
 
+/// The ticks of nodes 2 and 3 take a minute, so a back-off of their links would outlast the
+/// deadline, and node 3 leads without regular heartbeats.
+///
+/// Regression: the restarted node got neither the leader's id nor a vote before those ticks.
+#[tokio::test]
+async fn restarted_member_replaces_a_dead_leader_without_a_tick_of_the_others() {
+    let mut cluster = prepared(3);
+    customize(&mut cluster, without_timeouts);
+    let mut cluster = cluster.formed().await;
+    for number in [2, 3] {
+        cluster.kill(number).await;
+        let options = cluster.options(number).tick(Duration::from_secs(60));
+        let node = cluster.start_with(number, options).await;
+        node.propose("x").await.unwrap();
+    }
+    cluster.node(1).hand_over_to(3).await.unwrap();
+    for node in cluster.nodes().values() {
+        assert_eq!(count(node, "x").await, 2);
+    }
+
+    let restarted = cluster.restart(1).await;
+    wait_for(&restarted, |status| status.leader.is_some()).await;
+    cluster.kill(3).await;
+
+    assert_eq!(restarted.propose("x").await.unwrap(), 3);
+}
+
 /// Regression: a command that was forwarded to a leader during its shutdown ended as unknown.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_shutdowns_under_load_leave_no_outcome_unknown() {
