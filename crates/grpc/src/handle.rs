@@ -469,6 +469,8 @@ impl<M> Node<M> {
     /// Stops the node without a handover, and ends all its calls. After a success, the directory
     /// and the port are free, unless the application still has a [reader](Self::rows) or the store.
     ///
+    /// The stream of a running restore or snapshot fails, and the next start repeats that restore.
+    ///
     /// # Errors
     /// As [`stopped`](Self::stopped). [`ErrorKind::OutcomeUnknown`]: the node serves no calls, but
     /// its thread has not closed the store within the timeout.

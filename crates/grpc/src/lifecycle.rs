@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
+use tokio_util::sync::CancellationToken;
 
 use crate::calls::maintenance;
 use crate::error::{Error, Result};
@@ -48,9 +49,14 @@ impl Lifecycle {
         let is_port_new = Address::parse(&options.address)?.port == 0;
         let listener = bind(&mut options).await?;
 
+        // If the caller gives up, its runtime would otherwise wait for a whole restore and replay.
+        let stopping = CancellationToken::new();
+        let interrupt = stopping.clone().drop_guard();
         let store_dir = dir.clone();
-        let opening = spawn_blocking(move || Worker::open(&store_dir, machine, options));
+        let opening = spawn_blocking(move || Worker::open(&store_dir, machine, options, stopping));
         let worker = opening.await.unwrap_or_else(thread_failure)?;
+        interrupt.disarm();
+
         let node = StopOnDrop(Arc::clone(&worker.shared));
         if is_port_new {
             *worker.shared.first_start.callers.lock() = Callers::NewAddress;

@@ -62,6 +62,7 @@ impl Shared {
         options: Options,
         storage: &RaftMachineStorage,
         backups: Backups,
+        stopping: CancellationToken,
     ) -> Result<Shared> {
         Ok(Shared {
             own: OwnMember::new(storage.store(), options.metadata.clone())?,
@@ -77,7 +78,7 @@ impl Shared {
             tasks: Tasks {
                 runtime: Handle::current(),
                 has_shared_routes: AtomicBool::new(false),
-                stopping: CancellationToken::new(),
+                stopping,
             },
             options,
         })

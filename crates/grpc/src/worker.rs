@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_rocks::{CorruptionPolicy, RaftMachineStorage, ScrubPolicy, StoreOptions};
+use tokio_util::sync::CancellationToken;
 
 use self::event_loop::EventLoop;
 use self::start::Opened;
@@ -39,7 +40,14 @@ pub(crate) struct Worker<M: Machine> {
 impl<M: Machine> Worker<M> {
     /// Opens the store, and restarts its node or forces a new cluster. A node that is empty, or
     /// whose new address needs a confirmation, starts later in `run`. Blocks on the disk.
-    pub(crate) fn open(dir: &Path, machine: M, options: Options) -> Result<Self> {
+    ///
+    /// `stopping` becomes the node's token, and already interrupts the restore and the replay here.
+    pub(crate) fn open(
+        dir: &Path,
+        machine: M,
+        options: Options,
+        stopping: CancellationToken,
+    ) -> Result<Self> {
         let store_options = store_options(&options, &machine);
 
         // A missing store can be created safely, because it gets a new Raft id.
@@ -47,7 +55,7 @@ impl<M: Machine> Worker<M> {
             .map_err(|error| with_corruption_advice(error.into(), None))?;
         let backups = Backups::new(dir, machine.location());
         backups.delete_outgoing();
-        let shared = Arc::new(Shared::new(options, &storage, backups)?);
+        let shared = Arc::new(Shared::new(options, &storage, backups, stopping)?);
 
         let opened = start::resume(&shared, machine)
             .map_err(|error| with_corruption_advice(error, Some(&shared)))?;

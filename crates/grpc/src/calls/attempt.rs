@@ -287,6 +287,7 @@ impl Call {
 mod tests {
     use raft_rocks::{RaftMachineStorage, StoreOptions};
     use raft_rocks_node::DataLocation;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::generated::peer::{MemberTable, Replica};
@@ -300,7 +301,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default()).unwrap();
         let backups = Backups::new(dir.path(), DataLocation::Memory);
-        let shared = Shared::new(Options::new("127.0.0.1:1"), &storage, backups).unwrap();
+        let options = Options::new("127.0.0.1:1");
+        let shared = Shared::new(options, &storage, backups, CancellationToken::new()).unwrap();
 
         let replicas = [1, 2].map(|id| Replica {
             id,

@@ -139,7 +139,7 @@ pub(super) fn begin<M: Machine>(
             let node = DurableNode::bootstrap(
                 storage,
                 membership.initial_config(shared),
-                Timed::new(machine),
+                Timed::new(machine, shared),
                 &voters,
             )?;
             membership.into_event_loop(shared, node)
@@ -148,7 +148,11 @@ pub(super) fn begin<M: Machine>(
             let membership = Membership::from_record(cluster, record);
             membership.store(&storage)?;
 
-            let node = DurableNode::join(storage, membership.config(shared), Timed::new(machine))?;
+            let node = DurableNode::join(
+                storage,
+                membership.config(shared),
+                Timed::new(machine, shared),
+            )?;
             membership.into_event_loop(shared, node)
         }
         Start::ConfirmMove => match Membership::load(&storage)? {
@@ -297,7 +301,8 @@ fn force_new_cluster<M: Machine>(
 
     let config = membership.initial_config(shared);
     let min_index = index_by_clock(shared, &storage);
-    let node = DurableNode::force_new_cluster(storage, config, Timed::new(machine), min_index)?;
+    let node =
+        DurableNode::force_new_cluster(storage, config, Timed::new(machine, shared), min_index)?;
     membership.into_event_loop(shared, node)
 }
 
@@ -454,17 +459,18 @@ impl Membership {
         let was_forced =
             stored_node(&storage)?.is_some_and(|node| node.has_incomplete_forced_start);
 
-        let node = match DurableNode::restart(storage, self.config(shared), Timed::new(machine)) {
-            Ok(node) => node,
-            Err(error)
-                if was_forced && error.kind() == raft_rocks_node::ErrorKind::InvalidInput =>
-            {
-                let advice = self.as_survivor(shared).advice();
-                let advice = format!("to repeat the forced start, {advice}");
-                return Err(Error::from(error).with_advice(&advice));
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let node =
+            match DurableNode::restart(storage, self.config(shared), Timed::new(machine, shared)) {
+                Ok(node) => node,
+                Err(error)
+                    if was_forced && error.kind() == raft_rocks_node::ErrorKind::InvalidInput =>
+                {
+                    let advice = self.as_survivor(shared).advice();
+                    let advice = format!("to repeat the forced start, {advice}");
+                    return Err(Error::from(error).with_advice(&advice));
+                }
+                Err(error) => return Err(error.into()),
+            };
 
         if self.contact.address != shared.options.address {
             self.contact.address.clone_from(&shared.options.address);

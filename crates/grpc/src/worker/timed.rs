@@ -1,13 +1,15 @@
 //! The application's machine, as the node runs it.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use raft_rocks_node::{
     Context, DataLocation, DurableNode, FrozenState, MachineResult, StateMachine,
 };
+use tokio_util::sync::CancellationToken;
 
 use crate::machine::Applied;
+use crate::shared::Shared;
 
 /// The time in `apply` after which earlier commands count half in the average.
 const HALF_LIFE: Duration = Duration::from_millis(100);
@@ -15,8 +17,13 @@ const HALF_LIFE: Duration = Duration::from_millis(100);
 pub(super) type TimedNode<M> = DurableNode<Timed<M>>;
 
 /// Measures the time of each `apply`, and adds the index to its output.
+///
+/// Once the node has stopped, a restore, a snapshot or a replay fails instead of delaying the end
+/// of the thread. The next start repeats that work, as after a crash. No caller sees the failure,
+/// because the stop already has its cause.
 pub(super) struct Timed<M> {
     pub machine: M,
+    stopping: CancellationToken,
     /// The index of external data at the start. The node's applied index can be lower at first.
     initial_index: u64,
     /// The time and the number of the recent commands.
@@ -25,13 +32,14 @@ pub(super) struct Timed<M> {
 }
 
 impl<M: StateMachine> Timed<M> {
-    pub(super) fn new(machine: M) -> Self {
+    pub(super) fn new(machine: M, shared: &Shared) -> Self {
         let initial_index = match machine.location() {
             DataLocation::External { applied_index } => applied_index,
             _ => 0,
         };
         Timed {
             machine,
+            stopping: shared.tasks.stopping.clone(),
             initial_index,
             recent_seconds: 0.0,
             recent_count: 0.0,
@@ -65,6 +73,8 @@ impl<M: StateMachine> StateMachine for Timed<M> {
     type Output = Applied<M::Output>;
 
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Self::Output> {
+        check_runs(&self.stopping)?;
+
         let started = Instant::now();
         let output = self.machine.apply(command, context)?;
         self.record(started.elapsed());
@@ -78,7 +88,14 @@ impl<M: StateMachine> StateMachine for Timed<M> {
     }
 
     fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
-        self.machine.snapshot(out, context)
+        let mut out = Stoppable {
+            stream: out,
+            stopping: &self.stopping,
+        };
+        self.machine.snapshot(&mut out, context)?;
+
+        // The machine may have ignored the error of its stream.
+        Ok(check_runs(&self.stopping)?)
     }
 
     fn freeze(&mut self, context: &Context) -> MachineResult<Option<FrozenState>> {
@@ -86,7 +103,14 @@ impl<M: StateMachine> StateMachine for Timed<M> {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
-        self.machine.restore(snapshot, context)
+        let mut snapshot = Stoppable {
+            stream: snapshot,
+            stopping: &self.stopping,
+        };
+        self.machine.restore(&mut snapshot, context)?;
+
+        // The machine may have ignored the error of its stream.
+        Ok(check_runs(&self.stopping)?)
     }
 
     fn reload(&mut self, context: &Context) -> MachineResult<()> {
@@ -104,4 +128,37 @@ impl<M: StateMachine> StateMachine for Timed<M> {
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
         self.machine.sync(index)
     }
+}
+
+/// The stream of a snapshot, which fails once the node has stopped.
+struct Stoppable<'a, S> {
+    stream: S,
+    stopping: &'a CancellationToken,
+}
+
+impl<S: Read> Read for Stoppable<'_, S> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        check_runs(self.stopping)?;
+        self.stream.read(out)
+    }
+}
+
+impl<S: Write> Write for Stoppable<'_, S> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        check_runs(self.stopping)?;
+        self.stream.write(data)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        check_runs(self.stopping)?;
+        self.stream.flush()
+    }
+}
+
+fn check_runs(stopping: &CancellationToken) -> io::Result<()> {
+    // Not `Interrupted`, after which the standard library repeats the call.
+    if stopping.is_cancelled() {
+        return Err(io::Error::other("the node has stopped"));
+    }
+    Ok(())
 }

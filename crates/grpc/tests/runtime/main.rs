@@ -21,6 +21,7 @@ mod forced_clusters;
 #[cfg(target_os = "linux")]
 mod full_disks;
 mod full_sizes;
+mod interruptions;
 mod invitations;
 mod joins;
 mod kills;
