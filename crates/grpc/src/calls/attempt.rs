@@ -112,8 +112,23 @@ impl Call {
             _ => {}
         }
 
-        let len = command.len();
         let claim = Claim::default();
+        tokio::select! {
+            biased;
+            error = self.withdraw_overdue(&claim) => Err(error),
+            result = self.queue_command(command, route, &claim) => result,
+        }
+    }
+
+    /// Queues a command, and waits for its outcome. Withdraws it if the deadline or the stop of the
+    /// node comes before its begin.
+    async fn queue_command(
+        &self,
+        command: Bytes,
+        route: Route,
+        claim: &Claim,
+    ) -> Result<AnyOutput> {
+        let len = command.len();
         let task = |reply| {
             Task::Propose(Proposal {
                 command,
@@ -124,14 +139,12 @@ impl Call {
             })
         };
 
-        let result = tokio::select! {
-            biased;
-            error = self.withdraw_overdue(&claim) => Err(error),
-            result = self.queue(&self.shared.intake.commands, len, task) => result,
-        };
-        match result {
-            // The node has stopped while the command was waiting.
+        match self.queue(&self.shared.intake.commands, len, task).await {
             Err(error) if error.is_outcome_unknown() && claim.take() => {
+                // On a busy host, the deadline can pass before `withdraw_overdue` has run.
+                if Instant::now() >= self.deadline {
+                    return Err(self.overdue_error());
+                }
                 Err(self.shared.mailbox.stopped_error())
             }
             result => result,
@@ -145,7 +158,10 @@ impl Call {
         if !claim.take() {
             return pending().await;
         }
+        self.overdue_error()
+    }
 
+    fn overdue_error(&self) -> Error {
         self.shared.takes_no_commands(
             "its earlier ones still wait for the disk, a majority or the state machine",
         )
@@ -336,6 +352,18 @@ mod tests {
             let error = call.propose_once("x".into(), route).await.unwrap_err();
             assert_eq!(error.kind(), kind);
         }
+    }
+
+    /// Regression: the running node failed with `Stopped`.
+    #[tokio::test(start_paused = true)]
+    async fn command_is_unavailable_if_its_deadline_overtakes_its_withdrawal() {
+        let call = Call::new(&call_without_thread().shared, Duration::from_millis(1));
+        let claim = Claim::default();
+
+        let result = call.queue_command("x".into(), Route::Forward, &claim).await;
+
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert!(!claim.take());
     }
 
     #[tokio::test(start_paused = true)]
