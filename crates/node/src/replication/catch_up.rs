@@ -11,6 +11,10 @@
 //!   compaction for disk space spares the *essential* members: those that keep up, and those that a
 //!   majority needs.
 //!
+//! A silent member that is given up may still find its entries when it returns, because the rule
+//! for the length of the log [spares them](crate::space::retention) while a snapshot would cost
+//! more. The leader promises nothing then: they are the first to go if disk space is short.
+//!
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
 //! snapshot follows a back-off, which doubles each time. The back-off ends early if the member
 //! becomes essential, or if the load ends.
@@ -30,12 +34,14 @@ const BACKOFF_MIN: usize = 2;
 const BACKOFF_MAX: usize = 256;
 
 /// The lowest indexes that the followers need from the log.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(crate) struct NeededIndexes {
     /// The lowest index that the leader keeps for any follower, if it keeps entries for one.
     pub by_any: Option<u64>,
     /// The lowest index that it keeps for a follower that keeps up, or that a majority needs.
     pub by_essential: Option<u64>,
+    /// The first entry that each silent follower lacks, unless it needs a snapshot in any case.
+    pub by_silent: Vec<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -51,7 +57,7 @@ enum Phase {
 
 /// The leader's commitment to one member in one term.
 ///
-/// Invariant: a member that is given up holds neither entries nor an open snapshot.
+/// Invariant: a member that is given up has neither a needed index nor an open snapshot.
 pub(super) struct CatchUp {
     /// The id of the member.
     id: u64,
@@ -79,11 +85,31 @@ impl CatchUp {
     /// Returns the index of the first entry that the leader keeps for the member, or `None` if it
     /// keeps no entries for it.
     pub(super) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        if self.phase != Phase::Kept {
+            return None;
+        }
+        self.first_missing_index(raft)
+    }
+
+    /// Returns the index of the first entry that a silent member lacks, if the entries in the log
+    /// are enough for its return. It does so well before the member is given up, so that no
+    /// compaction falls between this index and [`needed_index`](Self::needed_index).
+    pub(super) fn missed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        let progress = raft.prs().get(self.id)?;
+        let is_silent = self.silent_ticks >= raft.election_timeout();
+        if !is_silent || progress.state == ProgressState::Snapshot {
+            return None;
+        }
+        self.first_missing_index(raft)
+    }
+
+    /// Returns the index of the first entry that the member may lack, unless that is compacted.
+    fn first_missing_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
         let progress = raft.prs().get(self.id)?;
         let first_index = raft.raft_log.first_index();
 
         // A member whose next entry is already compacted needs a snapshot in any case.
-        if self.phase != Phase::Kept || next_index(progress) < first_index {
+        if next_index(progress) < first_index {
             return None;
         }
 
@@ -190,8 +216,8 @@ impl CatchUp {
         }
 
         log::info!(
-            "node {} keeps no more entries for node {}, which has been silent for {elections_max} \
-             election timeouts",
+            "node {} waits no longer for node {}, which has been silent for {elections_max} \
+             election timeouts and may need a snapshot when it returns",
             raft.id,
             self.id
         );

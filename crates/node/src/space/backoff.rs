@@ -35,7 +35,7 @@ pub(crate) struct SnapshotBackoff {
 
 impl SnapshotBackoff {
     /// Returns whether the space for the refused snapshot was still missing at the last check.
-    pub(super) fn lacks_space(&self) -> bool {
+    pub(crate) fn lacks_space(&self) -> bool {
         !matches!(self.phase, Phase::HasSpace)
     }
 

@@ -9,6 +9,10 @@
 //! `NodeConfig::kept_entries` limits the number of entries in the same way. A leader postpones a
 //! compaction, up to a limit, while a follower still needs the entries.
 //!
+//! A leader also *spares* the entries that a silent member has missed, while they are smaller than
+//! the state and thus cheaper to send than a snapshot. A state of unknown size counts as empty.
+//! Nothing is spared beyond `kept_entries`, because that many commands are known to be slow.
+//!
 //! To save memory, the rule records the sizes of *runs* of consecutive entries, not of each entry.
 
 use std::collections::VecDeque;
@@ -48,6 +52,8 @@ pub(crate) struct LogRetention {
     bytes: u64,
     /// The end of the applied entries at the last compaction.
     end_at_compaction: u64,
+    /// The first entry that is spared for a silent member.
+    spared_index: Option<u64>,
 }
 
 impl LogRetention {
@@ -59,6 +65,7 @@ impl LogRetention {
             runs: VecDeque::new(),
             bytes: 0,
             end_at_compaction: first,
+            spared_index: None,
         }
     }
 
@@ -70,6 +77,25 @@ impl LogRetention {
     /// counts in full.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
         let runs = self.runs.iter().rev().take_while(|run| run.end > index);
+        runs.map(|run| run.bytes).sum()
+    }
+
+    /// Chooses the entries to spare until the next call: the most that a silent member has missed,
+    /// as long as `is_affordable` accepts their size.
+    pub(crate) fn spare(&mut self, missed_indexes: &[u64], is_affordable: impl Fn(u64) -> bool) {
+        let indexes = missed_indexes.iter().copied();
+        self.spared_index = indexes
+            .filter(|index| is_affordable(self.bytes_from(*index)))
+            .min();
+    }
+
+    /// Returns the size of the runs before the spared entries.
+    fn unspared_bytes(&self) -> u64 {
+        let Some(spared_index) = self.spared_index else {
+            return self.bytes;
+        };
+
+        let runs = self.runs.iter().take_while(|run| run.end <= spared_index);
         runs.map(|run| run.bytes).sum()
     }
 
@@ -137,13 +163,15 @@ impl LogRetention {
         };
 
         let entries_max = self.kept_entries.saturating_mul(2);
-        let has_too_many_bytes = self.bytes > kept_bytes.saturating_mul(2);
+        let has_too_many_bytes =
+            self.bytes > kept_bytes.saturating_mul(2) && self.unspared_bytes() > kept_bytes;
         let has_too_many_entries = self.end() - self.first > entries_max;
         if !has_too_many_bytes && !has_too_many_entries {
             return None;
         }
 
-        let first_by_bytes = self.first_index_within(kept_bytes);
+        let spared_index = self.spared_index.unwrap_or(u64::MAX);
+        let first_by_bytes = self.first_index_within(kept_bytes).min(spared_index);
         let first_by_entries = self.end().saturating_sub(self.kept_entries);
         let first = first_by_bytes.max(first_by_entries);
 
@@ -258,6 +286,21 @@ mod tests {
         let entries = first_compaction(in_memory(5), kept_entries, FOLLOWER_NEEDS_ENTRY_3);
         assert_eq!(entries.before, 9);
         assert_eq!(entries.after, 7);
+    }
+
+    /// Three silent members have missed 900, 400 and 200 bytes, and 500 are affordable.
+    #[test]
+    fn compaction_spares_the_most_missed_entries_that_are_affordable() {
+        let mut retention = LogRetention::new(FLOOR_BYTES, NO_ENTRY_LIMIT, FIRST_INDEX);
+        for end in 2..=101 {
+            retention.add(end, ENTRY_BYTES);
+        }
+
+        retention.spare(&[11, 61, 81], |bytes| bytes < 500);
+        assert_eq!(retention.due_compaction(in_memory(0), || None), Some(61));
+
+        retention.record_compaction(61);
+        assert_eq!(retention.due_compaction(in_memory(0), || None), None);
     }
 
     /// The log has one entry of 150 bytes and then 98 entries of 1 byte. Deleting only the first

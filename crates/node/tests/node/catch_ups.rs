@@ -5,7 +5,7 @@ use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft::eraftpb::MessageType;
 
 use crate::common::logging::warnings;
-use crate::harness::counters::Place;
+use crate::harness::counters::{PLACES, Place};
 use crate::harness::setup::{KIB, MIB, Setup, scaled};
 use crate::harness::wire::Inspect;
 use crate::harness::{Cluster, Load, Node};
@@ -26,6 +26,74 @@ fn former_leader_needs_no_snapshot_after_a_short_absence() {
     cluster.wait_until(|cluster| cluster.count(1) == cluster.count(2));
 
     assert_eq!(cluster.take_traffic(1).snapshots, 0);
+}
+
+/// Stops a node for 30 seconds, in which it misses 40 MiB. That is more than twice `kept_bytes`.
+/// Returns the number of snapshots that it gets at its return.
+fn snapshots_after_long_absence(setup: Setup, id: u64) -> u64 {
+    let mut cluster = Cluster::with(3, setup);
+    cluster.run(1, mib_per_second(4));
+
+    cluster.stop(id);
+    cluster.wait_seconds(20);
+    cluster.run(10, mib_per_second(4));
+    cluster.start(id, Node::restart).unwrap();
+    cluster.wait_until(|cluster| cluster.count(id) == cluster.count(2));
+
+    cluster.take_traffic(id).snapshots
+}
+
+/// Regression: a member that was down for 16 election timeouts got the whole state again.
+#[test]
+fn follower_that_has_missed_less_than_the_state_gets_no_snapshot() {
+    for place in PLACES {
+        let setup = Setup::scaled(place, |_| scaled(63 * MIB));
+        assert_eq!(snapshots_after_long_absence(setup, 3), 0, "{place:?}");
+    }
+}
+
+/// The new leader does not know the log of this member, which never responds to it.
+#[test]
+fn former_leader_that_has_missed_less_than_the_state_gets_no_snapshot() {
+    let setup = Setup::scaled(Place::Store, |_| scaled(63 * MIB));
+    assert_eq!(snapshots_after_long_absence(setup, 1), 0);
+}
+
+/// The state has grown since its only snapshot, and the node cannot measure it.
+#[test]
+fn long_absence_costs_a_snapshot_if_the_size_of_the_state_is_unknown() {
+    let setup = Setup::scaled(Place::File, |count| count.min(1) * scaled(63 * MIB));
+    assert_eq!(snapshots_after_long_absence(setup, 3), 1);
+}
+
+#[test]
+fn long_absence_costs_a_snapshot_beyond_the_kept_entries() {
+    let mut setup = Setup::scaled(Place::Store, |_| scaled(63 * MIB));
+    setup.config.kept_entries = Some(100);
+    assert_eq!(snapshots_after_long_absence(setup, 3), 1);
+}
+
+/// The log may have the state's 100 MiB, the 16 MiB of `kept_bytes`, and the writes of a tick. One
+/// MiB has 16 commands.
+#[test]
+fn member_that_never_returns_costs_a_log_of_the_size_of_the_state() {
+    for id in [1, 3] {
+        let mut cluster = Cluster::with(3, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
+        cluster.stop(id);
+        cluster.wait_seconds(20);
+        let leader = cluster.leader().unwrap();
+
+        let mut log_mibs = Vec::new();
+        for _ in 0..40 {
+            cluster.run(1, mib_per_second(4));
+            log_mibs.push(cluster.node(leader).storage().log_range().count() / 16);
+        }
+
+        let (absence, later) = log_mibs.split_at(30);
+        let longest = absence.iter().max().unwrap();
+        assert!((90..=117).contains(longest), "{log_mibs:?}");
+        assert!(later.iter().all(|mib| *mib <= 32), "{log_mibs:?}");
+    }
 }
 
 /// Lets node 2 receive a snapshot, and cuts it off before it can acknowledge that.

@@ -499,3 +499,29 @@ fn assert_stopped_by_full_disk(error: raft_rocks_node::Error) {
     assert!(!error.is_retryable(), "{error}");
     assert_refused(Err::<(), _>(error), Failed, "disk");
 }
+
+/// The state has outgrown the space that the store keeps for a snapshot. The only voter cannot hand
+/// over, so it has to give up the entries that it keeps for its stopped learner.
+#[test]
+fn absent_member_loses_its_entries_if_a_snapshot_does_not_fit() {
+    let ballast = |count| scaled(if count == 0 { 63 * MIB } else { 4096 * MIB });
+    let new_disk = || Disk::tmpfs(scaled(2048 * MIB));
+    run_rounds("nodes", new_disk, |disk, _| {
+        let mut cluster = Cluster::empty(Setup::scaled(Place::Store, ballast), None);
+        cluster.member(1).dir = disk.store();
+        cluster.bootstrap(1);
+        cluster.start(2, Node::join).unwrap();
+        cluster.change(AddLearnerNode, 2);
+        cluster.wait_seconds(2);
+        let missed_index = cluster.node(2).status().last_index + 1;
+
+        cluster.stop(2);
+        cluster.wait_seconds(17);
+        cluster.run(10, Load::writes(64, scaled(64 * KIB)));
+        assert!(cluster.node(1).status().first_index <= missed_index);
+
+        cluster.node(1).request_snapshot();
+        cluster.wait_seconds(1);
+        assert!(cluster.node(1).status().first_index > missed_index);
+    });
+}

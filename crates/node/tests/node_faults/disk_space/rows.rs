@@ -146,7 +146,8 @@ fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)
     });
 }
 
-/// Node 3 misses 40 MiB of writes. It must restore a single snapshot, and then accept entries.
+/// Node 3 misses 40 MiB of writes, which the leader deletes from its log. It must restore a single
+/// snapshot, and then accept entries.
 fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
     service.write(state_bytes);
     service.wait_until_applied();
@@ -154,6 +155,7 @@ fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
     service.group.nodes.remove(&3);
     service.group.wait_seconds(17);
     service.write(mib(40));
+    service.group.leader().compact_all().unwrap();
     service.group.restart(3, Map);
     service.wait_until_applied();
     service.write(mib(40));

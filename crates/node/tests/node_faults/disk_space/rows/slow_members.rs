@@ -1,11 +1,12 @@
-//! Leaders whose disks are too small for everything that their slow members need.
+//! Leaders whose disks are too small for everything that their slow or absent members need.
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::BulkWrite;
 use raft_rocks_node::{DurableNode, Envelope};
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{settle, until_blocking};
 
-use super::{Map, ROW_BYTES, Service, command_for, mib, on_disks_of, on_service};
+use super::{FAMILY, Map, ROW_BYTES, Service, command_for, mib, on_disks_of, on_service};
 use crate::common::disks::leave_free;
 use crate::common::logging::{lines, warnings};
 use crate::harness::ELECTION_TICKS;
@@ -87,6 +88,70 @@ fn slow_learner_is_given_up_before_a_write_is_refused() {
         service.group.network.links = Links::default();
         service.wait_until_applied();
     });
+}
+
+/// Writes a state, and stops node 3 for so long that the leader gives it up. Returns the index of
+/// the first entry that it misses.
+fn stop_third_node(service: &mut Service, state_bytes: u64) -> u64 {
+    service.write(state_bytes);
+    service.wait_until_applied();
+    let missed_index = service.group.node(3).status().last_index + 1;
+
+    service.group.nodes.remove(&3);
+    let store = service.group.node(1).storage().store().clone();
+    settle(&store);
+    store.wait_for_reclaiming();
+    service.group.wait_seconds(17);
+    missed_index
+}
+
+/// Regression: a member that had missed 40 MiB got all rows again.
+#[test]
+fn returning_member_gets_entries_that_are_smaller_than_the_rows() {
+    on_disks_of(mib(2048), 3, |service, _| {
+        stop_third_node(service, mib(100));
+        service.write(mib(40));
+
+        service.group.restart(3, Map);
+        service.wait_until_applied();
+
+        let group = &service.group;
+        assert_eq!(group.snapshot_bytes, 0);
+        assert!(group.rows(3, FAMILY) == group.rows(1, FAMILY));
+    });
+}
+
+/// The leader's disk has space for the load, but not for a log of the size of the state. The load
+/// overwrites few rows, so that only the log grows.
+#[test]
+fn absent_member_loses_its_entries_before_a_write_is_refused() {
+    on_disks_of(mib(3072), 3, |service, disk| {
+        let missed_index = stop_third_node(service, mib(500));
+        leave_space_for_proposals(service, disk, mib(300));
+        let load = Load {
+            state_bytes: mib(1),
+            bytes_per_second: mib(16),
+        };
+
+        assert_eq!(load.run(service, 3), 0);
+        assert!(service.group.node(1).status().first_index <= missed_index);
+
+        assert_eq!(load.run(service, 25), 0);
+        assert!(service.group.node(1).status().first_index > missed_index);
+    });
+}
+
+/// Fills the leader's disk until it has little more space than for a proposal of `bytes`.
+fn leave_space_for_proposals(service: &mut Service, disk: &Disk, bytes: u64) {
+    let store = service.group.node(1).storage().store().clone();
+    settle(&store);
+    store.wait_for_reclaiming();
+
+    let mut sizes = (0..).map(|steps| steps * MIB);
+    let refused_bytes = sizes.find(|size| !store.would_accept(BulkWrite::Proposal, *size));
+    let excess_bytes = refused_bytes.unwrap() - bytes;
+    disk.fill();
+    disk.make_room(excess_bytes);
 }
 
 /// Regression: the second learner's snapshot replaced that of the first, which stayed open. Writes
