@@ -91,7 +91,7 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-bench --package raft-rocks-testkit --bin raft-rocks-bench
 	@$(STAGE) "comparison" $(WITH_VOLUME) $(CARGO_TARGET_DIR)/release/raft-rocks-bench compare $(if $(VOLUME),--volume-dir $(VOLUME_DIR)) $(COMPARE)
 
-loads: setup ## Measures the gRPC runtime in three processes, also after a kill of the leader; LOADS passes flags (--help)
+loads: setup ## Measures the gRPC runtime in processes: rates, failovers, a join and a returning member; LOADS passes flags (--help)
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-grpc-testing --bin raft-rocks-loads
 	@$(STAGE) "loads" $(CARGO_TARGET_DIR)/release/raft-rocks-loads $(LOADS)
 

@@ -1,115 +1,131 @@
-//! One run of a load.
+//! The processes of one run.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
-use std::thread::sleep;
 use std::time::Duration;
 
-use raft_rocks_testkit::Process;
+use raft_rocks_testkit::{Process, Signal, free_address};
 use serde::de::DeserializeOwned;
+use tempfile::TempDir;
 
 use crate::Result;
-use crate::load::{Load, Measurement, Order, SETTINGS_VARIABLE, Settings};
+use crate::load::{Load, Order, SETTINGS_VARIABLE, Settings, Sizes, WORK_TIME};
 
-const WARM_UP: Duration = Duration::from_millis(300);
-/// The time from the start of a measurement to the kill of the leader.
-const KILL_DELAY: Duration = Duration::from_millis(500);
-/// The longest wait for a line of a node, in addition to the time of a measurement.
+/// The longest wait for a line of a node, in addition to the time of its work.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Node {
+/// The process of a node. The drop kills it.
+pub struct Node {
+    pub settings: Settings,
     process: Process,
     lines: Receiver<String>,
 }
 
 impl Node {
-    fn start(program: &Path, settings: &Settings) -> Result<Node> {
+    /// Starts a node, and waits until it listens.
+    fn start(program: &Path, settings: Settings) -> Result<Node> {
         let mut command = Command::new(program);
-        command.env(SETTINGS_VARIABLE, serde_json::to_string(settings)?);
+        command.env(SETTINGS_VARIABLE, serde_json::to_string(&settings)?);
 
         let (sender, lines) = channel();
         let process = Process::spawn(&mut command, move |line| drop(sender.send(line)))
             .map_err(|error| format!("cannot start {}: {error}", program.display()))?;
-        Ok(Node { process, lines })
+        let mut node = Node {
+            settings,
+            process,
+            lines,
+        };
+
+        // An older build chooses its address itself.
+        node.settings.address = node.answer(Duration::ZERO)?;
+        Ok(node)
     }
 
-    fn order(&mut self, order: &Order) -> Result<()> {
+    pub fn order(&mut self, order: &Order) -> Result<()> {
         Ok(self.process.send(&serde_json::to_string(order)?)?)
     }
 
-    fn answer<T: DeserializeOwned>(&self, time: Duration) -> Result<T> {
+    pub fn answer<T: DeserializeOwned>(&self, time: Duration) -> Result<T> {
         let line = self.lines.recv_timeout(time + LINE_TIMEOUT);
         let line = line.map_err(|_| "a node has ended, or does not respond")?;
         Ok(serde_json::from_str(&line)?)
     }
+
+    /// Gives an order, and waits for its answer.
+    pub fn ask<T: DeserializeOwned>(&mut self, order: &Order) -> Result<T> {
+        self.order(order)?;
+        self.answer(WORK_TIME)
+    }
+
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(self.process.signal(signal)?)
+    }
+
+    /// Kills the node, and returns the settings for its restart.
+    pub fn kill(self) -> Settings {
+        self.settings
+    }
 }
 
-/// Starts three nodes of `program`, and returns the leader and the followers.
-fn start(program: &Path, load: Load, dir: &Path) -> Result<(Node, Vec<Node>)> {
-    let mut nodes = Vec::new();
-    let mut seed = None;
-    for number in 1..=3 {
-        let settings = Settings {
+/// The program, the load and the directory that the nodes of a run share. It must outlive them.
+pub struct Cluster {
+    pub load: Load,
+    pub sizes: Sizes,
+    program: PathBuf,
+    dir: TempDir,
+}
+
+impl Cluster {
+    pub fn new(program: &Path, load: Load, sizes: Sizes) -> Result<Cluster> {
+        Ok(Cluster {
             load,
-            dir: dir.join(number.to_string()),
+            sizes,
+            program: program.to_owned(),
+            dir: tempfile::tempdir_in("/dev/shm")?,
+        })
+    }
+
+    /// Returns the settings of a new node, which joins at `seed`.
+    pub fn settings(&self, number: u64, seed: Option<&Node>) -> Result<Settings> {
+        Ok(Settings {
+            load: self.load,
+            sizes: self.sizes,
+            address: free_address()?.to_string(),
+            dir: self.dir.path().join(number.to_string()),
             number,
-            seed: seed.clone(),
-        };
-        let node = Node::start(program, &settings)?;
-        seed.get_or_insert(node.answer(Duration::ZERO)?);
-        nodes.push(node);
+            seed: seed.map(|seed| seed.settings.address.clone()),
+        })
     }
 
-    let mut leader = None;
-    let mut followers = Vec::new();
-    for node in nodes {
-        let is_leader: bool = node.answer(Duration::ZERO)?;
-        if is_leader {
-            leader = Some(node);
-        } else {
-            followers.push(node);
+    /// Starts the initial voters. Returns the leader, and the followers in the order of their
+    /// numbers.
+    pub fn start(&self) -> Result<(Node, Vec<Node>)> {
+        let mut nodes = Vec::new();
+        for number in 1..=self.load.initial_voters() {
+            let settings = self.settings(number, nodes.first())?;
+            nodes.push(Node::start(&self.program, settings)?);
         }
-    }
-    Ok((leader.ok_or("the new cluster has no leader")?, followers))
-}
 
-/// Runs a load on a new cluster for `time`. Returns the results of the clients, with the costs of
-/// all surviving nodes.
-pub fn measure(program: &Path, load: Load, mut time: Duration) -> Result<Measurement> {
-    let dir = tempfile::tempdir_in("/dev/shm")?;
-    let (mut leader, mut followers) = start(program, load, dir.path())?;
-    let mut follower = followers.pop().ok_or("the new cluster has no follower")?;
-
-    let (host, mut others) = if load.runs_at_leader() {
-        (&mut leader, vec![&mut follower])
-    } else {
-        (&mut follower, vec![&mut leader])
-    };
-    others.extend(&mut followers);
-
-    host.order(&Order::StartClients)?;
-    sleep(WARM_UP);
-
-    if load == Load::Failover {
-        time += KILL_DELAY;
-    }
-    host.order(&Order::Measure(time))?;
-    for node in &mut others {
-        node.order(&Order::Measure(time))?;
+        let mut leader = None;
+        let mut followers = Vec::new();
+        for node in nodes {
+            let is_leader: bool = node.answer(Duration::ZERO)?;
+            if is_leader {
+                leader = Some(node);
+            } else {
+                followers.push(node);
+            }
+        }
+        Ok((leader.ok_or("the new cluster has no leader")?, followers))
     }
 
-    if load == Load::Failover {
-        sleep(KILL_DELAY);
-        let leader = others.remove(0);
-        leader.process.kill()?;
-    }
+    /// Starts a further or a former member, and waits until it is a voter with the current state.
+    pub fn start_member(&self, settings: Settings) -> Result<Node> {
+        let mut node = Node::start(&self.program, settings)?;
+        let _is_leader: bool = node.answer(WORK_TIME)?;
 
-    let mut total: Measurement = host.answer(time)?;
-    for node in others {
-        let Measurement { costs, .. } = node.answer(time)?;
-        total.costs.cpu_time += costs.cpu_time;
-        total.costs.packets += costs.packets;
+        node.ask::<()>(&Order::Read)?;
+        Ok(node)
     }
-    Ok(total)
 }

@@ -1,8 +1,8 @@
 //! `make loads`: measures the gRPC runtime through its public API.
 //!
-//! Each run of a `load` gets a new `cluster` of three processes on loopback, with their stores in
-//! memory. Each process is this program as a `node`, and the clients are tasks in one of them. The
-//! `report` has the medians of the runs.
+//! Each run of a `load` gets a new `cluster` of processes on loopback, with their stores in memory.
+//! Each process is this program as a `node`, and the clients are tasks in one of them. The steps of
+//! a run are in `scenarios`, and the `report` has the medians of the runs.
 #![cfg_attr(
     target_os = "linux",
     expect(
@@ -19,6 +19,8 @@ mod load;
 mod node;
 #[cfg(target_os = "linux")]
 mod report;
+#[cfg(target_os = "linux")]
+mod scenarios;
 
 use raft_rocks_grpc::node::MachineResult as Result;
 

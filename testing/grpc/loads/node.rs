@@ -1,5 +1,6 @@
 //! One node with default options, and its clients.
 
+mod rows;
 mod system;
 
 use std::sync::Arc;
@@ -7,39 +8,26 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_rocks_grpc::node::{Context, RowMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
 use raft_rocks_testkit::slow_syncs;
 use raft_rocks_testkit::statistics::percentile;
+use serde_json::json;
 use tokio::runtime::{Builder, Handle};
 
+use self::rows::{FAMILY, Values};
 use crate::Result;
-use crate::load::{Clients, Costs, Measurement, Order, Settings};
+use crate::load::{
+    COMMAND_BYTES, Clients, Costs, Indexes, Measurement, Order, Settings, Usage, WORK_TIME,
+};
 
-const FAMILY: &str = "values";
-const COMMAND_BYTES: usize = 128;
 /// With this many keys, the rows take 16 MiB.
 const KEYS: u64 = 1 << 17;
 const WORKER_THREADS: usize = 2;
+/// A node has settled when it writes less than `QUIET_BYTES` in this time.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+const QUIET_BYTES: u64 = 100_000;
 
 slow_syncs!();
-
-/// Stores each command under its first 8 bytes, and returns those.
-struct Values;
-
-impl RowMachine for Values {
-    type Output = u64;
-
-    fn families(&self) -> Vec<&str> {
-        vec![FAMILY]
-    }
-
-    fn apply(&mut self, command: &[u8], context: &mut Context) -> Result<u64> {
-        let (key, value) = command.split_first_chunk().ok_or("a command has no key")?;
-        context.put(FAMILY, key, value);
-        Ok(u64::from_be_bytes(*key))
-    }
-}
 
 /// Runs the node until its input ends.
 pub fn serve(settings: Settings) -> Result<()> {
@@ -53,27 +41,67 @@ pub fn serve(settings: Settings) -> Result<()> {
         results: Mutex::default(),
     });
 
+    let node = &host.node;
+    let sizes = settings.sizes;
     for line in std::io::stdin().lines() {
-        match serde_json::from_str(&line?)? {
-            Order::StartClients => host.start_clients(settings.load.clients(), runtime.handle()),
-            Order::Measure(time) => println!("{}", serde_json::json!(host.measure(time)?)),
-        }
+        let answer = match serde_json::from_str(&line?)? {
+            Order::StartClients => {
+                host.start_clients(settings.load.clients(sizes), runtime.handle());
+                continue;
+            }
+            Order::Measure(time) => json!(host.measure(time)?),
+            Order::Fill => json!(runtime.block_on(rows::fill(node, sizes))?),
+            Order::Overwrite => json!(runtime.block_on(rows::overwrite(node, sizes))?),
+            Order::Read => json!(runtime.block_on(rows::read(node))?),
+            Order::HashRows => json!(runtime.block_on(rows::hash(node))?),
+            Order::ShowIndexes => json!(indexes(node)?),
+            Order::Settle => json!(settle()?),
+        };
+        println!("{answer}");
     }
     Ok(())
 }
 
-/// Starts the node, and prints its address. Prints whether it leads once there are three voters.
+fn indexes(node: &Node<Values>) -> Result<Indexes> {
+    let status = node.status().raft.ok_or("the node is no member")?;
+    Ok(Indexes {
+        first: status.first_index,
+        last: status.last_index,
+        commit: status.commit_index,
+        applied: status.applied_index,
+    })
+}
+
+/// Waits until the process hardly writes, and returns its usage.
+fn settle() -> Result<Usage> {
+    loop {
+        let before = system::usage()?;
+        sleep(QUIET_TIME);
+
+        let usage = system::usage()?;
+        if usage.written_bytes - before.written_bytes < QUIET_BYTES {
+            system::reset_peak_memory()?;
+            return Ok(usage);
+        }
+    }
+}
+
+/// Starts the node, and prints its address. Prints whether it leads once it has all voters.
 async fn start(settings: &Settings) -> Result<Node<Values>> {
-    let options = Options::new("127.0.0.1:0")
+    let options = Options::new(&settings.address)
         .number(settings.number)
         .seeds(&settings.seed);
-    let node = Node::start(&settings.dir, Values, options).await?;
-    if settings.seed.is_none() {
+    let is_new = !settings.dir.exists();
+    let node = Node::start(&settings.dir, Values::new(settings), options).await?;
+    if is_new && settings.seed.is_none() {
         node.init().await?;
     }
-    println!("{}", serde_json::json!(node.status().address));
+    println!("{}", json!(node.status().address));
 
-    let forming = node.wait_for(|status| status.voters().len() == 3 && status.leader.is_some());
+    let voters = settings.voters() as usize;
+    let patient = node.with_timeout(WORK_TIME);
+    let forming =
+        patient.wait_for(|status| status.voters().len() >= voters && status.leader.is_some());
     println!("{}", forming.await?.leading_term.is_some());
     Ok(node)
 }

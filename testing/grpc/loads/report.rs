@@ -1,4 +1,4 @@
-//! The command line, the turns of the runs, and the table.
+//! The command line, the turns of the runs, and the tables.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,45 +6,115 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum, value_parser};
 use raft_rocks_testkit::statistics::median;
 
+use self::Summary::{Max, Median, Sum};
 use crate::Result;
-use crate::cluster::measure;
-use crate::load::{Load, Measurement};
+use crate::cluster::Cluster;
+use crate::load::{Load, Measurement, Scenario, Sizes};
+use crate::scenarios::{self, CatchUp, Recovery};
 
-/// Measures the gRPC runtime with commands of 128 B, and prints the medians of the runs.
+/// Measures the gRPC runtime, and prints the medians of the runs.
 ///
-/// The costs are those of all nodes and clients, per successful request.
+/// Writers have commands of 128 B. Their costs are those of all nodes and clients, per successful
+/// request.
 #[derive(Parser)]
 pub struct Arguments {
     /// The loads [default: all].
     loads: Vec<Load>,
-    /// Another build of this program, which takes turns with this one.
+    /// Another build of this program, which takes turns with this one. It must know the loads.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
-    /// The runs of each load, each on a new cluster.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-    runs: u32,
-    /// The length of a run. The default exceeds the longest election timeout.
-    #[arg(long, default_value_t = 4500, value_parser = value_parser!(u64).range(1..=600_000))]
-    millis: u64,
+    /// The runs of each load, each on a new cluster [default: 3, but 1 for a join, a return and a
+    /// backlog].
+    #[arg(long, value_parser = value_parser!(u32).range(1..))]
+    runs: Option<u32>,
+    #[command(flatten)]
+    sizes: Sizes,
 }
 
-/// The heading of a column, and its value in one run.
-type Column = (&'static str, fn(&Measurement) -> f64);
+/// The way in which a column combines the values of the runs.
+#[derive(Clone, Copy)]
+enum Summary {
+    Median,
+    Max,
+    Sum,
+}
 
-const COLUMNS: [Column; 6] = [
-    ("per second", |run| {
-        run.successes as f64 / run.time.as_secs_f64()
-    }),
-    ("p50, ms", |run| millis(run.p50)),
-    ("p99, ms", |run| millis(run.p99)),
-    ("pause, ms", |run| millis(run.pause)),
-    ("packets", |run| {
-        run.costs.packets as f64 / run.successes as f64
-    }),
-    ("CPU, us", |run| {
-        1e3 * millis(run.costs.cpu_time) / run.successes as f64
-    }),
-];
+impl Summary {
+    fn of(self, values: Vec<f64>) -> f64 {
+        match self {
+            Median => median(values),
+            Max => values.into_iter().fold(0.0, f64::max),
+            Sum => values.into_iter().sum(),
+        }
+    }
+}
+
+/// The heading of a column, its summary, and its value in one run.
+type Column<Run> = (&'static str, Summary, fn(&Run) -> f64);
+
+/// The table of one scenario.
+struct Table<Run: 'static> {
+    measure: fn(&Cluster) -> Result<Run>,
+    default_runs: u32,
+    columns: &'static [Column<Run>],
+}
+
+const REQUESTS: Table<Measurement> = Table {
+    measure: scenarios::requests,
+    default_runs: 3,
+    columns: &[
+        ("per second", Median, |run| {
+            run.successes as f64 / run.time.as_secs_f64()
+        }),
+        ("p50, ms", Median, |run| millis(run.p50)),
+        ("p99, ms", Median, |run| millis(run.p99)),
+        ("pause, ms", Median, |run| millis(run.pause)),
+        ("packets", Median, |run| {
+            run.costs.packets as f64 / run.successes as f64
+        }),
+        ("CPU, us", Median, |run| {
+            1e3 * millis(run.costs.cpu_time) / run.successes as f64
+        }),
+        ("longest pause", Max, |run| millis(run.pause)),
+        ("all failures", Sum, |run| run.failures as f64),
+    ],
+};
+
+const CATCH_UPS: Table<CatchUp> = Table {
+    measure: scenarios::catch_up,
+    default_runs: 1,
+    columns: &[
+        ("ready, s", Median, |run| run.time.as_secs_f64()),
+        ("leader's CPU, s", Median, |run| {
+            (run.leader.cpu_time - run.leader_before.cpu_time).as_secs_f64()
+        }),
+        ("its added memory, MiB", Median, |run| {
+            mib(run.leader.peak_memory_bytes) - mib(run.leader_before.memory_bytes)
+        }),
+        ("member's CPU, s", Median, |run| {
+            run.member.cpu_time.as_secs_f64()
+        }),
+        ("its writes, MiB", Median, |run| {
+            mib(run.member.written_bytes)
+        }),
+        ("all snapshots", Sum, |run| run.needs_snapshot.into()),
+    ],
+};
+
+const BACKLOGS: Table<Recovery> = Table {
+    measure: scenarios::backlog,
+    default_runs: 1,
+    columns: &[
+        ("pause, ms", Median, |run| millis(run.writers.pause)),
+        ("relative rate", Median, Recovery::relative_rate),
+        ("backlog at kill", Median, |run| {
+            run.at_kill.backlog() as f64
+        }),
+        ("halfway", Median, |run| run.halfway.backlog() as f64),
+        ("at end", Median, |run| run.at_end.backlog() as f64),
+        ("all failures", Sum, |run| run.writers.failures as f64),
+    ],
+};
 
 pub fn run(arguments: &Arguments) -> Result<()> {
     let mut loads = arguments.loads.as_slice();
@@ -52,77 +122,93 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         loads = Load::value_variants();
     }
 
-    let headings = COLUMNS.map(|(heading, _)| heading.to_owned());
-    print_row("load", "build", headings, "longest pause", "all failures");
-    for load in loads {
-        run_load(arguments, *load)?;
-    }
-    Ok(())
+    let of_scenario = |scenario| {
+        let loads = loads.iter().copied();
+        Vec::from_iter(loads.filter(|load| load.scenario() == scenario))
+    };
+    REQUESTS.print(arguments, &of_scenario(Scenario::Requests))?;
+    CATCH_UPS.print(arguments, &of_scenario(Scenario::CatchUp))?;
+    BACKLOGS.print(arguments, &of_scenario(Scenario::Backlog))
 }
 
-/// Runs one load with both builds in turns, and prints their rows.
-fn run_load(arguments: &Arguments, load: Load) -> Result<()> {
-    let program = std::env::current_exe()?;
-    let time = Duration::from_millis(arguments.millis);
-    let mut runs = Vec::new();
-    let mut baseline_runs = Vec::new();
-
-    for _ in 0..arguments.runs {
-        runs.push(measure(&program, load, time)?);
-        if let Some(baseline) = &arguments.baseline {
-            baseline_runs.push(measure(baseline, load, time)?);
+impl<Run> Table<Run> {
+    /// Runs the loads, and prints their table.
+    fn print(&self, arguments: &Arguments, loads: &[Load]) -> Result<()> {
+        if loads.is_empty() {
+            return Ok(());
         }
+
+        let headings = self.columns.iter().map(|(heading, ..)| heading.to_string());
+        self.print_row("load", "build", headings);
+        for load in loads {
+            self.run_load(arguments, *load)?;
+        }
+        Ok(())
     }
 
-    let value = load.to_possible_value().ok_or("a load has no name")?;
-    let name = value.get_name();
-    let medians = print_runs(name, "this", &runs);
-    if !baseline_runs.is_empty() {
-        let baseline = print_runs(name, "baseline", &baseline_runs);
-        let ratios = medians.iter().zip(baseline).map(|(own, other)| own / other);
-        print_row(name, "ratio", ratios.map(rounded), "", "");
+    /// Runs one load with both builds in turns, and prints their rows.
+    fn run_load(&self, arguments: &Arguments, load: Load) -> Result<()> {
+        let program = std::env::current_exe()?;
+        let measure = |program| (self.measure)(&Cluster::new(program, load, arguments.sizes)?);
+        let mut runs = Vec::new();
+        let mut baseline_runs = Vec::new();
+
+        for _ in 0..arguments.runs.unwrap_or(self.default_runs) {
+            runs.push(measure(&program)?);
+            if let Some(baseline) = &arguments.baseline {
+                baseline_runs.push(measure(baseline)?);
+            }
+        }
+
+        let value = load.to_possible_value().ok_or("a load has no name")?;
+        let name = value.get_name();
+        let figures = self.print_runs(name, "this", &runs);
+        if !baseline_runs.is_empty() {
+            let baseline = self.print_runs(name, "baseline", &baseline_runs);
+            let ratios = figures.iter().zip(baseline).map(|(own, other)| own / other);
+            self.print_row(name, "ratio", ratios.map(rounded));
+        }
+        Ok(())
     }
 
-    if runs.iter().any(|run| run.wrong_outputs > 0) {
-        return Err("a client has got the output of another command".into());
+    /// Prints the row of one build, and returns its figures.
+    fn print_runs(&self, load: &str, build: &str, runs: &[Run]) -> Vec<f64> {
+        let mut figures = Vec::new();
+        for (_, summary, value) in self.columns {
+            figures.push(summary.of(runs.iter().map(value).collect()));
+        }
+
+        self.print_row(load, build, figures.iter().copied().map(rounded));
+        figures
     }
-    Ok(())
-}
 
-/// Prints the row of one build, and returns its medians.
-fn print_runs(load: &str, build: &str, runs: &[Measurement]) -> [f64; COLUMNS.len()] {
-    let medians = COLUMNS.map(|(_, value)| median(runs.iter().map(value).collect()));
-    let longest_pause = runs.iter().map(|run| run.pause).max().unwrap_or_default();
-    let failures: u64 = runs.iter().map(|run| run.failures).sum();
-
-    let longest_pause = rounded(millis(longest_pause));
-    print_row(
-        load,
-        build,
-        medians.map(rounded),
-        &longest_pause,
-        &failures.to_string(),
-    );
-    medians
-}
-
-fn print_row(
-    load: &str,
-    build: &str,
-    cells: impl IntoIterator<Item = String>,
-    longest_pause: &str,
-    failures: &str,
-) {
-    let cells = String::from_iter(cells.into_iter().map(|cell| format!("{cell:>11}")));
-    println!("{load:14}{build:9}{cells}{longest_pause:>15}{failures:>14}");
+    fn print_row(&self, load: &str, build: &str, cells: impl Iterator<Item = String>) {
+        let mut row = format!("{load:18}{build:9}");
+        for (cell, (heading, ..)) in cells.zip(self.columns) {
+            let width = heading.len().max(9);
+            row += &format!("  {cell:>width$}");
+        }
+        println!("{row}");
+    }
 }
 
 fn millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Formats a number with at least three significant digits.
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+/// Formats a count in full, and any other number with at least three significant digits.
 fn rounded(value: f64) -> String {
-    let decimals = (2.0 - value.log10().floor()).clamp(0.0, 5.0) as usize;
+    if !value.is_finite() {
+        return "-".to_owned();
+    }
+    if value.fract() == 0.0 {
+        return value.to_string();
+    }
+
+    let decimals = (2.0 - value.abs().log10().floor()).clamp(0.0, 5.0) as usize;
     format!("{value:.decimals$}")
 }

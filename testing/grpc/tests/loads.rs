@@ -45,3 +45,36 @@ fn table_compares_each_kind_of_client_with_a_baseline() {
         assert!(figure.parse::<f64>().unwrap() > 0.0, "{rows:?}");
     }
 }
+
+#[test]
+fn five_nodes_and_a_silent_leader_have_their_pauses_measured() {
+    let rows = table(&["--millis", "200", "failover-5", "silent-leader"]);
+
+    assert_eq!(rows.len(), 2);
+    for row in &rows {
+        assert!(row[5].parse::<f64>().unwrap() > 0.0, "{rows:?}");
+    }
+}
+
+/// The program fails if the rows differ.
+#[test]
+fn new_member_needs_a_snapshot_and_a_returning_one_does_not() {
+    let sizes = [
+        "--state-mib=1",
+        "--absence-seconds=0",
+        "--missed-writes=300",
+    ];
+    let rows = table(&[&sizes[..], &["join", "return"]].concat());
+
+    let snapshots = Vec::from_iter(rows.iter().map(|row| row.last().unwrap()));
+    assert_eq!(snapshots, ["1", "0"], "{rows:?}");
+}
+
+#[test]
+fn both_kills_next_to_a_slow_member_have_a_row() {
+    let sizes = ["--backlog-seconds=1", "--recovery-seconds=1"];
+    let rows = table(&[&sizes[..], &["backlog-leader", "backlog-follower"]].concat());
+
+    let lens = Vec::from_iter(rows.iter().map(Vec::len));
+    assert_eq!(lens, [8, 8], "{rows:?}");
+}

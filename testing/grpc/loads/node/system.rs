@@ -1,10 +1,12 @@
 //! The counters of this process.
 
+use std::fs;
+
 use nix::libc::{self, c_int, socklen_t};
 use nix::time::ClockId;
 
 use crate::Result;
-use crate::load::Costs;
+use crate::load::{Costs, Usage};
 
 /// The words of `struct tcp_info` up to `tcpi_data_segs_out`, which the crate `libc` lacks.
 const TCP_INFO_WORDS: usize = 40;
@@ -12,13 +14,37 @@ const TCP_INFO_WORDS: usize = 40;
 /// Returns the CPU time of the process, and the packets that its open sockets have sent.
 pub fn costs() -> Result<Costs> {
     let mut packets = 0;
-    for file in std::fs::read_dir("/proc/self/fd")? {
+    for file in fs::read_dir("/proc/self/fd")? {
         let descriptor = file?.file_name().to_string_lossy().parse()?;
         packets += u64::from(sent_packets(descriptor));
     }
 
     let cpu_time = ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?.into();
     Ok(Costs { cpu_time, packets })
+}
+
+pub fn usage() -> Result<Usage> {
+    Ok(Usage {
+        cpu_time: ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?.into(),
+        written_bytes: counter("/proc/self/io", "wchar:")?,
+        memory_bytes: counter("/proc/self/status", "VmRSS:")? << 10,
+        peak_memory_bytes: counter("/proc/self/status", "VmHWM:")? << 10,
+    })
+}
+
+/// Lowers the peak of the memory to its present size.
+pub fn reset_peak_memory() -> Result<()> {
+    Ok(fs::write("/proc/self/clear_refs", "5")?)
+}
+
+/// Returns the number that follows `label` in a file.
+fn counter(path: &str, label: &str) -> Result<u64> {
+    let text = fs::read_to_string(path)?;
+    let mut words = text.split_whitespace().skip_while(|word| *word != label);
+    let number = words
+        .nth(1)
+        .ok_or_else(|| format!("{path} lacks {label}"))?;
+    Ok(number.parse()?)
 }
 
 /// Returns 0 unless the descriptor is a TCP socket.
