@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "MS", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub burst_ms: u64,
 
-    /// Duration of the writes after each kill of a leader; the default exceeds all election timeouts
+    /// Duration of the writes after each loss of a leader; the default exceeds all election timeouts
     #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     pub failover_ms: u64,
 

@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 use crate::args::Args;
 use crate::etcd::Etcd;
-use crate::failover::Failover;
+use crate::failover::{Failover, Fault};
 use crate::load::{Address, Burst, Client, Workload};
 use crate::report::{Disk, Report, Row, SERVER};
 use crate::server::Server;
@@ -94,15 +94,15 @@ impl System {
         Ok(clients)
     }
 
-    /// Kills the leader while clients write at a follower.
-    async fn fail_over(&self, time: Duration) -> Result<Failover> {
+    /// Kills or stops the leader while clients write at a follower.
+    async fn fail_over(&self, fault: Fault, time: Duration) -> Result<Failover> {
         let leader = self.leader().await?;
         let mut followers = Vec::from_iter(self.addresses().into_iter().zip(self.nodes()));
         let position = followers.iter().position(|(address, _)| *address == leader);
         let (_, victim) = followers.remove(position.context("the leader is no known node")?);
 
         let (follower, _) = followers.first().context("the cluster has no follower")?;
-        failover::measure(self.name(), victim, follower, time).await
+        failover::measure(self.name(), fault, victim, follower, time).await
     }
 }
 
@@ -182,7 +182,7 @@ fn measure(
     Ok(())
 }
 
-/// Kills the leader of each system once per run. Each run has new clusters.
+/// Kills and stops a leader of each system once per run. Each fault has new clusters.
 fn measure_failovers(
     args: &Args,
     runtime: &Runtime,
@@ -193,11 +193,13 @@ fn measure_failovers(
     let time = Duration::from_millis(args.failover_ms);
 
     for _ in 0..args.runs {
-        let data = tempfile::tempdir_in(dir)?;
-        for system in runtime.block_on(start(args, data.path(), has_etcd))? {
-            let failover = runtime.block_on(system.fail_over(time))?;
-            println!("{}", failover.line());
-            disk.add_failover(failover);
+        for fault in [Fault::Kill, Fault::Silence] {
+            let data = tempfile::tempdir_in(dir)?;
+            for system in runtime.block_on(start(args, data.path(), has_etcd))? {
+                let failover = runtime.block_on(system.fail_over(fault, time))?;
+                println!("{}", failover.line());
+                disk.add_failover(failover);
+            }
         }
     }
     Ok(())

@@ -73,7 +73,7 @@ pub struct Disk {
     results: Vec<Row>,
     /// The reads of one client while the others put.
     gets: Vec<Row>,
-    /// The kills of leaders, one for each system and run.
+    /// The losses of leaders, one for each run, fault and system.
     failovers: Vec<Failover>,
 }
 

@@ -89,10 +89,13 @@ fn check_report(etcd: &str, systems: &[&str]) {
     }
 
     let failovers = disk["failovers"].as_array().unwrap();
-    assert_eq!(failovers.len(), systems.len());
-    for (failover, system) in failovers.iter().zip(systems) {
-        assert_eq!(failover["system"], *system);
-        assert!(failover["pause_ms"].as_f64().unwrap() > 0.0, "{failover}");
+    assert_eq!(failovers.len(), 2 * systems.len());
+    for (failovers, fault) in failovers.chunks(systems.len()).zip(["kill", "silence"]) {
+        for (failover, system) in failovers.iter().zip(systems) {
+            assert_eq!(failover["system"], *system);
+            assert_eq!(failover["fault"], fault);
+            assert!(failover["pause_ms"].as_f64().unwrap() > 0.0, "{failover}");
+        }
     }
 
     let plot = fs::read_to_string(dir.path().join("cluster.svg")).unwrap();
