@@ -31,7 +31,8 @@ pub enum Consistency {
     /// old data for two election timeouts, and so can one whose process was paused.
     Leader,
     /// The query sees the commands that this node has applied, and needs no leader. They include
-    /// each command whose proposal has returned on this node.
+    /// each command whose proposal has returned on this node since its start. After a crash, the
+    /// latest earlier ones can be missing until the node has heard from a leader.
     Local,
 }
 
