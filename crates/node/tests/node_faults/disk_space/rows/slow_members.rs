@@ -1,5 +1,8 @@
 //! Leaders whose disks are too small for everything that their slow or absent members need.
 
+use std::fs::File;
+use std::io::Write;
+
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::BulkWrite;
 use raft_rocks_node::{DurableNode, Envelope};
@@ -141,17 +144,40 @@ fn absent_member_loses_its_entries_before_a_write_is_refused() {
     });
 }
 
-/// Fills the leader's disk until it has little more space than for a proposal of `bytes`.
+/// Another program fills the leader's disk, on which proposals still fit.
+#[test]
+fn absent_member_loses_its_entries_unless_as_much_space_is_left() {
+    on_disks_of(mib(2048), 3, |service, disk| {
+        let missed_index = stop_third_node(service, mib(100));
+        service.write(mib(60));
+
+        for (space_mib, is_kept) in [(90, true), (30, false)] {
+            leave_space_for_proposals(service, disk, mib(space_mib));
+            service.group.wait_seconds(1);
+
+            let status = service.group.node(1).status();
+            assert_eq!(status.first_index <= missed_index, is_kept);
+            assert!(!status.is_disk_full);
+        }
+    });
+}
+
+/// Fills the leader's disk until a proposal of `bytes` just fails to fit.
 fn leave_space_for_proposals(service: &mut Service, disk: &Disk, bytes: u64) {
     let store = service.group.node(1).storage().store().clone();
     settle(&store);
     store.wait_for_reclaiming();
 
-    let mut sizes = (0..).map(|steps| steps * MIB);
-    let refused_bytes = sizes.find(|size| !store.would_accept(BulkWrite::Proposal, *size));
-    let excess_bytes = refused_bytes.unwrap() - bytes;
-    disk.fill();
-    disk.make_room(excess_bytes);
+    let mut options = File::options();
+    let mut filling = options
+        .create(true)
+        .append(true)
+        .open(disk.filling())
+        .unwrap();
+    let piece = vec![0; mib(4) as usize];
+    while store.would_accept(BulkWrite::Proposal, bytes) {
+        filling.write_all(&piece).unwrap();
+    }
 }
 
 /// Regression: the second learner's snapshot replaced that of the first, which stayed open. Writes
