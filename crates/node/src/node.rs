@@ -373,13 +373,14 @@ impl<M: StateMachine> DurableNode<M> {
     /// a tick, so that heartbeats, reads and outcomes pass between them.
     ///
     /// The node calls `should_pause` after each command, so each call makes progress. A typical
-    /// function compares the time with a deadline a few milliseconds away. A pause leaves at most
-    /// 16 MiB of entries unapplied. While the node [is paused](Self::is_paused), pass it the
-    /// waiting inputs, and repeat this call without waiting for further ones.
+    /// function compares the time with a deadline a few milliseconds away. While the node [is
+    /// paused](Self::is_paused), pass it the waiting inputs, and repeat this call without waiting
+    /// for further ones.
     ///
     /// A node with more than half an election timeout of work is *overloaded*. While the leader is,
     /// or a member that it needs for a majority, it takes one command for two entries that this
-    /// node applies, and refuses the others as [`ErrorKind::Busy`].
+    /// node applies, and refuses the others as [`ErrorKind::Busy`]. A member with more than 16 MiB
+    /// of unapplied entries does not campaign, and gets further ones only if the majority needs it.
     ///
     /// # Errors
     /// As `handle_readies`.

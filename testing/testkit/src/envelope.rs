@@ -88,6 +88,8 @@ pub struct Header {
     pub space_for: u32,
     #[prost(bool, tag = "4")]
     pub is_overloaded: bool,
+    #[prost(bool, tag = "11")]
+    pub is_backlog_full: bool,
     #[prost(message, optional, tag = "5")]
     pub raft: Option<Attachment>,
     #[prost(message, optional, tag = "6")]

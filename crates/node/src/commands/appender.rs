@@ -135,6 +135,7 @@ impl<M: StateMachine> Appender<'_, M> {
         let applied_index = self.state.index();
         Report {
             is_overloaded: self.backlog.is_overloaded(&self.raw.raft, applied_index),
+            is_backlog_full: self.backlog.is_full(),
             space: self.space.free(),
             applied_index,
         }

@@ -53,6 +53,8 @@ pub(crate) enum SpaceFor {
 pub(crate) struct Report {
     /// Whether its machine has more than half an election timeout of work.
     pub is_overloaded: bool,
+    /// Whether it wants no further entries before its machine has applied some.
+    pub is_backlog_full: bool,
     pub space: SpaceFor,
     /// An index that the node has applied. It may have applied further entries since.
     pub applied_index: u64,

@@ -22,6 +22,8 @@ pub(super) struct Header {
     space_for: u32,
     #[prost(bool, tag = "4")]
     is_overloaded: bool,
+    #[prost(bool, tag = "11")]
+    is_backlog_full: bool,
 
     #[prost(oneof = "Kind", tags = "5, 6, 7, 8, 9, 10")]
     kind: Option<Kind>,
@@ -62,6 +64,7 @@ impl Header {
             applied_index: report.applied_index,
             space_for: report.space as u32,
             is_overloaded: report.is_overloaded,
+            is_backlog_full: report.is_backlog_full,
             kind: Some(kind),
         }
     }
@@ -76,6 +79,7 @@ impl Header {
 
         Ok(Report {
             is_overloaded: self.is_overloaded,
+            is_backlog_full: self.is_backlog_full,
             space,
             applied_index: self.applied_index,
         })

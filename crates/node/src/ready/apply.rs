@@ -49,13 +49,13 @@ impl<M: StateMachine> Application<'_, M> {
     /// Applies the entries of the backlog and ends their requests. Stops at the caller's pause, and
     /// before a change that the [`Departure`] delays. Returns whether it has applied any entry.
     pub(super) fn apply(&mut self, pause: &mut Pause) -> Result<bool> {
-        let required_index = self.backlog.required_index();
         let former_index = self.state.index();
+        self.backlog.refill(&self.state.storage)?;
 
         let entries = self.backlog.take_entries();
         for run in runs(&entries) {
             let Some(last) = run.last() else { break };
-            if pause.has_begun() && self.state.index() >= required_index {
+            if pause.has_begun() {
                 break;
             }
 
@@ -66,7 +66,7 @@ impl<M: StateMachine> Application<'_, M> {
                 }
                 self.apply_change(last)?;
             }
-            self.apply_run(run, pause, required_index)?;
+            self.apply_run(run, pause)?;
         }
 
         self.backlog.return_entries(entries, self.state.index());
@@ -84,9 +84,8 @@ impl<M: StateMachine> Application<'_, M> {
     }
 
     /// Passes a run of commands, or one configuration change, to the machine, and ends their
-    /// requests. Stops early only if the pause has begun, and the machine has reached
-    /// `required_index`.
-    fn apply_run(&mut self, run: &[Entry], pause: &mut Pause, required_index: u64) -> Result<()> {
+    /// requests. Stops early if the pause begins.
+    fn apply_run(&mut self, run: &[Entry], pause: &mut Pause) -> Result<()> {
         let applied = self.state.apply(run, |entry, output| {
             if self.proposer.has_sent(entry) {
                 self.proposer.end_command(entry, output);
@@ -95,7 +94,7 @@ impl<M: StateMachine> Application<'_, M> {
             }
 
             pause.poll();
-            if pause.has_begun() && entry.index >= required_index {
+            if pause.has_begun() {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())

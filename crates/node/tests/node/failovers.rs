@@ -328,9 +328,10 @@ const SLOW_APPLY_TIME: Duration = Duration::from_millis(20);
 
 /// Returns three voters after 30 s of full load on the two fast ones. The machine of `slow` takes
 /// twice as long as theirs, and has a backlog of about as many seconds.
-fn after_full_load(slow: u64) -> Timeline {
+fn after_full_load(slow: u64, command_bytes: usize) -> Timeline {
     let mut timeline = Timeline::new(3, NEARBY, NO_SYNC_TIME);
     for id in 1..=3 {
+        timeline.host(id).command_bytes = command_bytes;
         if id == slow {
             timeline.host(id).apply_time = SLOW_APPLY_TIME;
         } else {
@@ -340,7 +341,7 @@ fn after_full_load(slow: u64) -> Timeline {
     }
 
     timeline.run_for(Duration::from_secs(30));
-    assert!(timeline.backlog(slow) > 1200);
+    assert!(timeline.status(1).commit_index > timeline.status(slow).applied_index + 1200);
     timeline
 }
 
@@ -368,7 +369,21 @@ fn assert_writes_go_on(timeline: &mut Timeline, fast: u64, slow: u64) {
 #[test]
 fn writes_go_on_when_the_slow_member_becomes_needed() {
     for (killed, fast) in [(1, 2), (2, 1)] {
-        let mut timeline = after_full_load(3);
+        let mut timeline = after_full_load(3, 1);
+
+        timeline.kill(killed);
+
+        assert_writes_go_on(&mut timeline, fast, 3);
+    }
+}
+
+/// Regression: beyond 16 MiB, the member took an entry only after it had applied another one. The
+/// first commit thus waited for its whole lag.
+#[test]
+fn writes_go_on_when_a_slow_member_with_a_full_backlog_becomes_needed() {
+    for (killed, fast) in [(1, 2), (2, 1)] {
+        let mut timeline = after_full_load(3, 32_000);
+        assert!(timeline.status(3).last_index + 300 < timeline.status(1).last_index);
 
         timeline.kill(killed);
 
@@ -380,7 +395,7 @@ fn writes_go_on_when_the_slow_member_becomes_needed() {
 #[test]
 fn slow_member_with_the_last_entry_leads_at_once_and_takes_the_commands_of_the_other() {
     for (slow, fast) in [(2, 3), (3, 2)] {
-        let mut timeline = after_full_load(slow);
+        let mut timeline = after_full_load(slow, 1);
         send_last_entry_to(&mut timeline, 1, slow);
 
         timeline.kill(1);

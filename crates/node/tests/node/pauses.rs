@@ -81,7 +81,7 @@ fn change_of_the_members_waits_behind_the_commands_of_a_pause() {
 
 /// A follower that is slower than its group would otherwise collect entries without a limit.
 #[test]
-fn pause_leaves_at_most_16_mib_unapplied() {
+fn follower_with_a_full_backlog_gets_no_entries_unless_it_is_needed() {
     let mut group = group_of(3, &[3]);
     for _ in 0..8 {
         for _ in 0..15 {
@@ -89,18 +89,45 @@ fn pause_leaves_at_most_16_mib_unapplied() {
         }
 
         let last_index = group.node(1).status().last_index;
-        while group.node(3).status().commit_index < last_index {
+        while group.node(1).status().applied_index < last_index {
             group.exchange();
         }
-        group.exchange();
 
+        // The entries in flight come on top of the 16 MiB.
         let status = group.node(3).status();
-        assert!(
-            status.commit_index - status.applied_index <= 16,
-            "{status:?}"
-        );
+        assert!(status.last_index - status.applied_index <= 32, "{status:?}");
     }
-    assert!(group.node(3).is_paused());
+
+    assert!(group.node(3).status().last_index < group.node(1).status().last_index);
+
+    group.pausing.clear();
+    group.wait_seconds(1);
+    assert_eq!(applied_count(&group, 3), 8 * 15);
+}
+
+#[test]
+fn needed_follower_applies_each_entry_of_a_full_backlog_once() {
+    let mut group = group_of(2, &[2]);
+    for _ in 0..6 {
+        for _ in 0..15 {
+            group.node(1).propose(vec![1; 1 << 20]).unwrap();
+        }
+
+        let last_index = group.node(1).status().last_index;
+        while group.node(1).status().applied_index < last_index {
+            group.exchange();
+        }
+    }
+    let status = group.node(2).status();
+    assert!(
+        status.commit_index - status.applied_index > 32,
+        "{status:?}"
+    );
+
+    for _ in 0..6 * 15 {
+        group.exchange();
+    }
+    assert_eq!(applied_count(&group, 2), 6 * 15);
 }
 
 /// Node 2 needs the vote of node 3, which is overloaded.

@@ -66,6 +66,8 @@ enum Input {
 pub struct Host {
     pub node: DurableNode<Counter>,
     pub apply_time: Duration,
+    /// The size of its writers' commands.
+    pub command_bytes: usize,
     /// A host that is down loses its inputs. Its node keeps its state, as if it had restarted.
     pub is_down: bool,
     /// The times at which commands of this node's writers have succeeded.
@@ -118,6 +120,7 @@ impl Timeline {
             let host = Host {
                 node,
                 apply_time: Duration::ZERO,
+                command_bytes: 1,
                 is_down: false,
                 successes: Vec::new(),
                 unknown_outcomes: 0,
@@ -366,16 +369,18 @@ impl Timeline {
             _ if host.is_down => {}
             Input::Message(envelope) => host.node.step(*envelope).unwrap(),
             Input::Dead(dead_id) => host.node.report_dead(dead_id),
-            Input::Write if host.keeps_writing => match host.node.propose("x") {
-                Ok(request) => drop(host.writes.insert(request)),
-                Err(error) => {
-                    assert!(matches!(
-                        error.kind(),
-                        ErrorKind::Busy | ErrorKind::NotLeader
-                    ));
-                    self.plan(id, self.now + RETRY_DELAY, Input::Write);
+            Input::Write if host.keeps_writing => {
+                match host.node.propose(vec![0; host.command_bytes]) {
+                    Ok(request) => drop(host.writes.insert(request)),
+                    Err(error) => {
+                        assert!(matches!(
+                            error.kind(),
+                            ErrorKind::Busy | ErrorKind::NotLeader
+                        ));
+                        self.plan(id, self.now + RETRY_DELAY, Input::Write);
+                    }
                 }
-            },
+            }
             Input::Write | Input::Wake => {}
         }
     }
