@@ -58,7 +58,8 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own
     ///   ([`open_with_db`](RaftStore::open_with_db)), or `dir` is not empty.
     /// - [`ErrorKind::Locked`]: another copy to `dir` is running.
-    /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
+    /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space for votes and
+    ///   a restart. On the store's own disk, it counts as used space until you move it away.
     /// - [`ErrorKind::Corruption`]: the store is corrupt, so no backup was made. Back up another
     ///   member. A corrupt version number in an SST file gives [`ErrorKind::Unsupported`] instead.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.

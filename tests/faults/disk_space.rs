@@ -304,28 +304,29 @@ fn entries_leave_space_for_the_next_snapshot() {
     });
 }
 
-/// The backup of a full store fits neither on its own disk nor on another one of 16 MiB. Both
-/// attempts must leave no directory. After a compaction, a backup must succeed.
+/// The backup of a full store fits on its own disk, where it consists mostly of hard links. It is
+/// refused on another disk of 16 MiB, and if it would take the space for votes.
 #[test]
-fn backup_that_does_not_fit_is_refused() {
+fn backup_is_refused_only_if_it_does_not_fit() {
     on_disks(64, |disk| {
         let store = RaftStore::create(disk.store(), options()).unwrap();
-        fill(&store.group(1).unwrap());
+        let log = store.group(1).unwrap();
+        fill(&log);
+
         let small = Disk::tmpfs(16 * MIB).unwrap();
+        let backup = small.mount_point().join("backup");
+        assert!(!fits(store.backup(&backup)));
+        assert!(!backup.exists());
 
-        for backup in [disk, &small].map(|disk| disk.mount_point().join("backup")) {
-            assert!(!fits(store.backup(&backup)));
-            assert!(!backup.exists());
-        }
+        // With RocksDB 10, a backup flushes, which is refused for as long as space is scarce.
+        let backup = disk.mount_point().join("backup");
+        assert!(fits(store.backup(&backup)) || cfg!(rocksdb_10));
 
-        compact_keeping(&store.group(1).unwrap(), 0);
-        until_blocking("the backup", || {
-            let is_made = fits(store.backup(disk.mount_point().join("backup")));
-            // Only with RocksDB 10 may an attempt fail: a backup flushes there, and is refused for
-            // as long as space is scarce.
-            assert!(is_made || cfg!(rocksdb_10));
-            is_made.then_some(())
-        });
+        leave_free(disk, MIB / 2);
+        let backup = disk.mount_point().join("second");
+        assert!(!fits(store.backup(&backup)));
+        assert!(!backup.exists());
+        log.set_hard_state(&hard_state(2, 1, 0)).unwrap();
     });
 }
 
