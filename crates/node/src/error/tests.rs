@@ -44,6 +44,8 @@ fn examples() -> Vec<(Reason, &'static str)> {
         (Reason::InvalidArgument { field: "command", reason: text("it is empty; pass at least one byte") }, NOTHING),
         (Reason::System { op: "start thread raft-snapshot", source: io::ErrorKind::WouldBlock.into() }, NOTHING),
         (Reason::CorruptRecord { name: "durable-node/membership", evidence: text("expected at least 8 bytes, found 3") }, NOTHING),
+        (Reason::RestoredStore, NOTHING),
+        (Reason::IncompleteForce, NOTHING),
         (Reason::WrongStart { advice: "has this node already; use DurableNode::restart", exists: true }, NOTHING),
         (Reason::NotLeader { leader: Some(2) }, NOTHING),
         (Reason::ProposerBusy { cause: "it has not caught up with the leader" }, NOTHING),
