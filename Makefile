@@ -117,11 +117,11 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "lints, the node without hidden items" cargo clippy --package raft-rocks-node --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features of gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, services without hidden items" cargo clippy --package raft-rocks-server --package raft-rocks-locks $(LOCKED) -- -D warnings
-	@$(STAGE) "lints, default tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-testing $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, smallest tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-testing --no-default-features $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features envelope,storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
-	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
+	@$(STAGE) "the tool without its features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
 	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test node_faults -- $(SKIP_BRIEF) \
 		flow:: loads:: transfers:: catch_ups:: handovers:: disk_space::nodes disk_space::rows

@@ -99,3 +99,21 @@ tests:
         exp_samples:
           - { labels: '{alertname="RaftRocksNodeNotRunning", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksNodeNotRunning", instance="b"}', value: 1 }
+
+  # The first job has lost two of five pods without a removal, and its former leader reports NaN.
+  - name: only a cluster of three or more needs a spare voter
+    interval: 1m
+    input_series:
+      - { series: 'raft_rocks_grpc_spare_voters{job="raft-rocks-shrunk", instance="a"}', values: NaN+0x20 }
+      - { series: 'raft_rocks_grpc_voters{job="raft-rocks-shrunk", instance="a"}', values: NaN+0x20 }
+      - { series: 'raft_rocks_grpc_spare_voters{job="raft-rocks-shrunk", instance="b"}', values: 0x20 }
+      - { series: 'raft_rocks_grpc_voters{job="raft-rocks-shrunk", instance="b"}', values: 5x20 }
+      - { series: 'raft_rocks_grpc_spare_voters{job="raft-rocks-pair", instance="c"}', values: 0x20 }
+      - { series: 'raft_rocks_grpc_voters{job="raft-rocks-pair", instance="c"}', values: 2x20 }
+      - { series: 'raft_rocks_grpc_spare_voters{job="raft-rocks-restart", instance="d"}', values: 1x5 0x3 1x11 }
+      - { series: 'raft_rocks_grpc_voters{job="raft-rocks-restart", instance="d"}', values: 3x20 }
+    promql_expr_test:
+      - expr: group by (alertname, job) (max_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="RaftRocksNoSpareVoter", job="raft-rocks-shrunk"}', value: 1 }

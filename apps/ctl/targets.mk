@@ -4,7 +4,7 @@
 
 IMPORT_SEEDS ?= 300
 # With the prefix `raft-rocks-ctl/`, the features would apply only to the dev-dependency of the tool on itself.
-WHOLE_TOOL := --package raft-rocks-ctl --features cluster,raft-engine
+WHOLE_TOOL := --package raft-rocks-ctl --features raft-engine
 
 ##@ Tool
 

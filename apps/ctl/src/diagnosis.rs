@@ -20,9 +20,31 @@ pub struct Diagnosis {
     /// Whether the store and all its groups open despite the findings.
     pub opens: bool,
     /// Why the node cannot restart although the store has no findings.
-    pub restart_refusal: Option<String>,
+    pub restart_refusal: Option<RestartRefusal>,
+    /// The id of the cluster, if raft-rocks-grpc is known to run the node.
+    pub grpc_cluster: Option<String>,
     /// Whether `repair --from` can apply: the database opens, and raft-rocks-grpc runs the node.
     pub may_copy_entries: bool,
+}
+
+/// The error with which a node would refuse to restart.
+pub struct RestartRefusal {
+    pub text: String,
+    /// Whether `text` lacks the remedy, because that is one for a `DurableNode` of one's own.
+    pub needs_remedy: bool,
+}
+
+impl RestartRefusal {
+    fn new(error: &raft_rocks_node::Error, is_grpc: bool) -> Self {
+        // The store's own refusal of a backup applies to every kind of node.
+        let needs_remedy = is_grpc && error.store_error().is_none();
+        let text = if needs_remedy {
+            error.facts()
+        } else {
+            error.to_string()
+        };
+        RestartRefusal { text, needs_remedy }
+    }
 }
 
 impl Diagnosis {
@@ -50,24 +72,24 @@ impl Diagnosis {
 
         plan.check_start(view, scans);
 
-        let mut restart_refusal = None;
-        if findings.is_empty() {
-            restart_refusal = node_records::check_restart(view)
-                .err()
-                .map(|error| error.to_string());
-        }
+        let mut groups = scans.iter().map(|scan| scan.states.group);
+        let grpc_cluster = groups.find_map(|group| grpc_cluster(view, group));
+        let is_grpc = grpc_cluster.is_some();
 
-        let has_suppliers = scans
-            .iter()
-            .any(|scan| has_grpc_node(view, scan.states.group));
-        let may_copy_entries = view.refusal().is_none() && has_suppliers;
+        let mut restart_refusal = None;
+        if findings.is_empty()
+            && let Err(error) = node_records::check_restart(view)
+        {
+            restart_refusal = Some(RestartRefusal::new(&error, is_grpc));
+        }
 
         Diagnosis {
             findings,
             plan,
             opens,
             restart_refusal,
-            may_copy_entries,
+            grpc_cluster,
+            may_copy_entries: view.refusal().is_none() && is_grpc,
         }
     }
 
@@ -77,7 +99,7 @@ impl Diagnosis {
         json!({
             "exit_code": self.plan.exit as u8,
             "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),
-            "restart_refusal": self.restart_refusal,
+            "restart_refusal": self.restart_refusal.as_ref().map(|refusal| &refusal.text),
             "repair": {
                 "steps": steps.collect::<Vec<_>>(),
                 "impossible_because": self.plan.obstacles,
@@ -86,13 +108,12 @@ impl Diagnosis {
     }
 }
 
-/// Returns whether a group has the record of raft-rocks-grpc, whose nodes supply entries.
-fn has_grpc_node(view: &View, group: u64) -> bool {
-    let Ok(Some(cluster)) = node_records::cluster(view, group) else {
-        return false;
-    };
+/// Returns the id of a group's cluster, if the group has the record of raft-rocks-grpc.
+fn grpc_cluster(view: &View, group: u64) -> Option<String> {
+    let cluster = node_records::cluster(view, group).ok()??;
 
-    // The default build lacks that crate. The tests of the online commands check this name.
+    // A build may lack that crate. The tests of the online commands check this name.
     let name = format!("grpc/{cluster}");
-    matches!(view.metadata(group, name.as_bytes()), Ok(Some(_)))
+    view.metadata(group, name.as_bytes()).ok()??;
+    Some(cluster)
 }

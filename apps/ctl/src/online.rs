@@ -3,8 +3,8 @@
 
 mod backup;
 mod change;
+mod checks;
 mod connection;
-mod ready;
 mod supply;
 mod view;
 mod watch;
@@ -26,7 +26,8 @@ pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
         match command {
             OnlineCommand::Status(target) => status(common, target).await,
             OnlineCommand::Members(target) => members(common, target).await,
-            OnlineCommand::Ready(args) => ready::run(common, args).await,
+            OnlineCommand::Ready(args) => checks::ready(common, args).await,
+            OnlineCommand::OkToStop(args) => checks::ok_to_stop(common, args).await,
             OnlineCommand::Init(target) => change::init(common, target).await,
             OnlineCommand::ConfirmMove(target) => change::confirm_move(common, target).await,
             OnlineCommand::Add(args) => change::add(common, args).await,

@@ -176,7 +176,12 @@ fn node_without_its_last_entry_is_replaced() {
     let doctor = on(&store, &["doctor"]);
 
     assert_eq!(doctor.code, LOST, "{doctor}");
-    assert!(doctor.stdout.contains("1. replace the node"), "{doctor}");
+    assert!(
+        doctor
+            .stdout
+            .contains("1. if the other members have a leader, replace"),
+        "{doctor}"
+    );
 }
 
 /// Regression: only a snapshot could cover a lost entry, and a machine with rows seldom has one.

@@ -51,7 +51,7 @@ pub fn describe_phase(phase: Phase) -> &'static str {
             "it has a new peer address; if its original is gone, run `raft-rocks-ctl confirm-move`"
         }
         Phase::Joining => "it is copying the data of its cluster",
-        Phase::Running => "it is ready for clients",
+        Phase::Running => "it is a member with a copy of the data",
         _ => "it has stopped",
     }
 }

@@ -3,7 +3,7 @@
 //! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to
 //! the leader. The handle and the service for administration make the same requests. [`joining`]
 //! gives an empty node its cluster, which it creates only on the evidence of a [`vacancy`].
-//! [`maintenance`] runs in the background.
+//! [`maintenance`] runs in the background. [`readiness`] and [`stop_check`] answer an orchestrator.
 
 pub(crate) mod attempt;
 pub(crate) mod joining;
@@ -11,4 +11,5 @@ pub(crate) mod maintenance;
 mod probe;
 pub(crate) mod readiness;
 pub(crate) mod request;
+pub(crate) mod stop_check;
 pub(crate) mod vacancy;

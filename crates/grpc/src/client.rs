@@ -113,6 +113,13 @@ impl AdminClient {
         result.map(drop).map_err(Error::without_effect)
     }
 
+    /// Succeeds if the cluster can do without the member `number`. Otherwise the error says why.
+    pub async fn check_ok_to_stop(&self, number: u64) -> Result<()> {
+        let request = self.request(MemberNumber { number });
+        let result = self.wait(self.stub().check_ok_to_stop(request)).await;
+        result.map(drop).map_err(Error::without_effect)
+    }
+
     /// Creates a cluster on the node.
     pub async fn init(&self) -> Result<()> {
         let request = self.request(Empty {});

@@ -15,6 +15,7 @@ use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
 use crate::calls::request::NewMember;
+use crate::calls::stop_check::check_ok_to_stop;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
@@ -61,7 +62,7 @@ impl<M: Machine> Node<M> {
     ///   The kind is [`ErrorKind::Unavailable`] if TLS or a failure of the resolver keeps it from
     ///   asking a seed, or if a seed is silent and this node's own name does not resolve.
     /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
-    ///   and start again. Otherwise keep it, and repair it or force a new cluster.
+    ///   and start again. Otherwise keep it, and run `raft-rocks-ctl doctor` on it.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
     ///   or the machine has failed.
     pub async fn start(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
@@ -285,12 +286,14 @@ impl<M> Node<M> {
         self.shared().status()
     }
 
-    /// Succeeds if this node is ready. Use it for a readiness probe, and before the stop of the
-    /// next node in a rolling restart. A ready node meets all of these conditions:
+    /// Succeeds if this node is ready. Use it for a readiness probe. Whether a node may stop is
+    /// [another question](Self::check_ok_to_stop). A ready node meets all of these conditions:
     /// - Its own store has its role as a voter or a [learner](Options::learner), and no change of
     ///   the voters is under way.
     /// - A linearizable read succeeds, so it has a leader and all acknowledged commands.
-    /// - Its disk is not full, does not hang, and has no known corruption.
+    /// - Its disk does not hang, and has no known corruption.
+    /// - Its disk is not full, or the leader takes no writes either. The clients of a full cluster
+    ///   can thus still read.
     /// - Its certificate has not expired, and it has published the metadata of this start.
     /// - If it is the only member, no seed has the leader of another cluster.
     ///
@@ -300,6 +303,25 @@ impl<M> Node<M> {
     /// [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`]: the text says why the node is not ready.
     pub async fn check_ready(&self) -> Result<()> {
         check_ready(&self.call()).await
+    }
+
+    /// Succeeds if the cluster can do without the member `number`: the other voters that answer
+    /// now, have caught up and have disk space are a majority, in both halves of a joint
+    /// configuration. That member need not run, and any member can be asked.
+    ///
+    /// **This is advice at one moment, not a lock.** Two callers can both get a success, and a node
+    /// that is about to end still answers. So stop one node at a time, and wait until its new
+    /// process is [ready](Self::check_ready) before the next check.
+    ///
+    /// The call makes one attempt, for which the leader takes at most an election timeout.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Unavailable`]: the member is needed, or no leader has answered. The text names
+    ///   the voters that are missing, behind or full. One or two voters can never spare one.
+    /// - [`ErrorKind::InvalidInput`]: no member has had this number.
+    /// - [`ErrorKind::Stopped`]: this node has stopped.
+    pub async fn check_ok_to_stop(&self, number: u64) -> Result<()> {
+        check_ok_to_stop(&self.call(), number).await
     }
 
     /// Watches the status until it meets `condition`, without a timeout. A slow caller skips the

@@ -43,8 +43,8 @@ impl Status {
     /// Returns the numbers of the voters, in ascending order. A number is missing while a new store
     /// replaces its member, because the old store is usually lost, and the new one does not vote.
     ///
-    /// A voter may be down all the same. Use [`check_ready`](crate::Node::check_ready) to decide
-    /// whether the next node may be stopped.
+    /// A voter may be down all the same. Ask
+    /// [`check_ok_to_stop`](crate::Node::check_ok_to_stop) before you stop a node.
     pub fn voters(&self) -> Vec<u64> {
         let members = self.members.iter();
         settled_voters(members.map(|member| (member.number, member.is_voter)))

@@ -52,13 +52,12 @@ impl<M: Machine> Worker<M> {
 
         // A missing store can be created safely, because it gets a new Raft id.
         let storage = RaftMachineStorage::open_or_create(dir, store_options)
-            .map_err(|error| with_corruption_advice(error.into(), None))?;
+            .map_err(|error| with_corruption_advice(error.into()))?;
         let backups = Backups::new(dir, machine.location());
         backups.delete_outgoing();
         let shared = Arc::new(Shared::new(options, &storage, backups, stopping)?);
 
-        let opened = start::resume(&shared, machine)
-            .map_err(|error| with_corruption_advice(error, Some(&shared)))?;
+        let opened = start::resume(&shared, machine).map_err(with_corruption_advice)?;
         Ok(Worker { shared, opened })
     }
 
@@ -79,7 +78,7 @@ impl<M: Machine> Worker<M> {
                 "the node's thread has panicked: {text}"
             )))
         });
-        shared.stop(exit_result.map_err(|error| with_restart_advice(error, &shared)));
+        shared.stop(exit_result.map_err(with_restart_advice));
 
         if let Some(Err(cause)) = shared.mailbox.exit_result()
             && cause.kind() == ErrorKind::Removed
@@ -161,26 +160,34 @@ fn close_store(shared: &Shared) -> Result<()> {
     }
 }
 
-/// Adds the remedy to an error that reports corruption, and returns other errors unchanged.
-fn with_corruption_advice(error: Error, shared: Option<&Shared>) -> Error {
+/// Gives an error that reports corruption its remedy, and returns other errors unchanged.
+///
+/// A forced cluster is never among these remedies. Only the tool offers it, with its cost.
+fn with_corruption_advice(error: Error) -> Error {
     if error.kind() != ErrorKind::Corruption {
         return error;
     }
 
-    // The error itself explains the choice, because no remedy is right in all cases.
     let is_divergence = error
         .node_error()
         .is_some_and(|error| error.is_divergence());
     if is_divergence {
-        return error.with_advice(&start::divergence_steps(shared));
+        return error.with_remedy(
+            "keep the directory under another name, and start again; the node then copies the \
+             other members' data, without any writes that only this store has",
+        );
     }
-    error.with_advice(&start::remedy(shared))
+
+    error.with_remedy(
+        "if the other members have a leader, move the directory aside and start again; otherwise \
+         keep it, and run `raft-rocks-ctl doctor` on it",
+    )
 }
 
 /// Says how a node that has stopped by itself can run again.
-fn with_restart_advice(error: Error, shared: &Shared) -> Error {
+fn with_restart_advice(error: Error) -> Error {
     if error.kind() == ErrorKind::Corruption {
-        return with_corruption_advice(error, Some(shared));
+        return with_corruption_advice(error);
     }
     error.with_advice("keep the directory, from which the node can restart once the cause is gone")
 }

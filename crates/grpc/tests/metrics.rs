@@ -223,20 +223,18 @@ async fn alerts_dashboard_and_reference_agree_with_the_exported_metrics() {
 }
 
 #[test]
-fn each_alert_links_to_a_section_of_the_book() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+fn each_alert_links_to_a_row_of_the_runbook() {
+    const RUNBOOK: &str = include_str!("../../../docs/cluster/runbook.md");
 
     for alert in ALERTS.split("- alert: ").skip(1) {
-        let (_, rest) = alert.split_once("runbook: ").unwrap();
-        let link = rest.lines().next().unwrap();
-        let (page, anchor) = link.split_once('#').unwrap();
-        assert!(page.starts_with("docs/"), "{link}");
-
-        let text = std::fs::read_to_string(root.join(page)).unwrap();
-        let headings = text.lines().filter_map(|line| line.strip_prefix("##"));
-        let headings = headings.map(|rest| rest.trim_start_matches(['#', ' ']));
-        let mut anchors = headings.map(|heading| heading.to_lowercase().replace(' ', "-"));
-        assert!(anchors.any(|found| found == anchor), "{link}");
+        let (_, rest) = alert
+            .split_once("runbook: docs/cluster/runbook.md#")
+            .unwrap();
+        let anchor = rest.lines().next().unwrap();
+        assert!(
+            RUNBOOK.contains(&format!("| <a id=\"{anchor}\">")),
+            "{anchor}"
+        );
     }
 }
 
@@ -256,6 +254,19 @@ async fn only_the_current_leader_reports_the_lag_of_a_stopped_member() {
     first.hand_over_to(2).await.unwrap();
     wait_for(&lag(second, stopped), |entries| entries >= 5.0).await;
     wait_for(&lag(first, stopped), f64::is_nan).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn leader_reports_whether_a_voter_can_be_spared() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.node(1);
+    wait_for_value(&series("spare_voters", leader), 1.0).await;
+
+    cluster.node(3).stop().await.unwrap();
+
+    wait_for_value(&series("spare_voters", leader), 0.0).await;
+    wait_for_value(&series("voters", leader), 3.0).await;
     cluster.stop().await;
 }
 

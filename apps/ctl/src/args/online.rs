@@ -14,13 +14,15 @@ pub enum OnlineCommand {
     Members(Target),
     /// Online: succeeds if the node has its role, all acknowledged writes and a sound disk
     Ready(ReadyArgs),
-    /// Online: creates a cluster on an empty node, once all nodes of its --join have answered that they have none
+    /// Online: succeeds if the other voters that answer now, have caught up and have disk space are a majority
+    OkToStop(OkToStopArgs),
+    /// Online: creates a cluster on an empty node, once all its seeds have answered that they have none; does nothing on a member
     Init(Target),
     /// Online: lets a node run at its new address; its original must never run again
     ConfirmMove(Target),
     /// Online: invites an empty node, also one with a removed number, or promotes a learner
     Add(AddArgs),
-    /// Online: removes a member; only `add` lets its number return
+    /// Online: removes a member, unless it was removed already; only `add` lets its number return
     Remove(MemberArgs),
     /// Online: transfers leadership to a member
     Transfer(MemberArgs),
@@ -65,7 +67,7 @@ pub struct Target {
     #[command(flatten)]
     pub tls: TlsArgs,
 
-    /// Timeout of the command, in seconds
+    /// Timeout of the command, and of the wait for the node's port, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
 }
@@ -76,6 +78,20 @@ pub struct ReadyArgs {
     pub target: Target,
 
     /// Ask again until the node is ready or the timeout has passed
+    #[arg(long)]
+    pub wait: bool,
+}
+
+#[derive(Args)]
+pub struct OkToStopArgs {
+    #[command(flatten)]
+    pub target: Target,
+
+    /// Number, peer address or client address of the member that is to stop [default: that of --node]
+    #[arg(value_name = "MEMBER")]
+    pub member: Option<String>,
+
+    /// Ask again until the member may stop or the timeout has passed
     #[arg(long)]
     pub wait: bool,
 }

@@ -12,11 +12,14 @@ use crate::output;
 
 const REPAIR: &str =
     "repair the store (`raft-rocks-ctl repair STORE --yes`); no acknowledged data is lost";
-const REPLACE: &str = "replace the node: remove it from the cluster, then add a new node with a new \
-    id and an empty directory, as a learner; a cluster with a majority of healthy nodes loses \
-    nothing";
+const REPLACE_GRPC: &str = "if the other members have a leader, replace the store: move its \
+    directory aside, and start the node again; the cluster loses only writes that no other member has";
+/// A store that does not open may belong to raft-rocks-grpc too.
+const REPLACE: &str = "if the other members have a leader, replace the node, which loses nothing: \
+    with raft-rocks-grpc, move the directory aside and start again; otherwise remove the node from \
+    the cluster, and add a learner with a new id and an empty directory";
 const BACKUP: &str = "if the whole cluster is lost, restore a backup (`raft-rocks-ctl restore BACKUP \
-    DIR`) and create a new cluster on it, for instance with DurableNode::force_new_cluster";
+    DIR`) and force a new cluster on it; this loses all writes since the backup";
 const COPY_ENTRIES: &str = "copy the entries from a running node of the cluster \
     (`raft-rocks-ctl repair STORE --from HOST:PORT --yes`); nothing is lost";
 const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --accept-loss`) if this is the \
@@ -43,7 +46,11 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
 fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     let Diagnosis { findings, plan, .. } = diagnosis;
     if let Some(refusal) = &diagnosis.restart_refusal {
-        outln!("The store is not corrupt, but its node cannot restart: {refusal}.");
+        let reason = &refusal.text;
+        outln!("The store is not corrupt, but its node cannot restart: {reason}.");
+        if refusal.needs_remedy {
+            print_choices(diagnosis)?;
+        }
         return Ok(());
     }
     if findings.is_empty() {
@@ -77,6 +84,10 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
         }
     }
 
+    print_choices(diagnosis)
+}
+
+fn print_choices(diagnosis: &Diagnosis) -> Result<()> {
     outln!("\nChoices, best first:");
     for (number, choice) in (1..).zip(choices(diagnosis)) {
         outln!("  {number}. {choice}");
@@ -85,11 +96,30 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
 }
 
 /// Returns what the operator can do, with the best choice first.
-fn choices(diagnosis: &Diagnosis) -> Vec<&str> {
-    // The error names its remedies.
-    if let Some(refusal) = &diagnosis.restart_refusal {
-        return vec![refusal];
+fn choices(diagnosis: &Diagnosis) -> Vec<String> {
+    match (&diagnosis.restart_refusal, &diagnosis.grpc_cluster) {
+        (Some(refusal), Some(cluster)) if refusal.needs_remedy => {
+            let force = format!(
+                "only if the majority is lost for good, or this store has the history to keep: stop \
+                 all nodes, and start this one with the option force_new_cluster {cluster}/NUMBER, \
+                 where NUMBER is its own; this loses all writes that this store lacks"
+            );
+            vec![REPLACE_GRPC.to_owned(), force]
+        }
+        (Some(refusal), _) => vec![refusal.text.clone()],
+        (None, _) => Vec::from_iter(
+            choices_for_findings(diagnosis)
+                .into_iter()
+                .map(String::from),
+        ),
     }
+}
+
+fn choices_for_findings(diagnosis: &Diagnosis) -> Vec<&str> {
+    let replace = match diagnosis.grpc_cluster {
+        Some(_) => REPLACE_GRPC,
+        None => REPLACE,
+    };
 
     match diagnosis.plan.exit {
         Exit::Sound => vec!["start the node"],
@@ -97,11 +127,11 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&str> {
         Exit::Failed => {
             vec!["resolve the error, and run this command again; the store may be intact"]
         }
-        Exit::Corrupt => vec![REPAIR, REPLACE],
-        _ if diagnosis.opens => vec![REPLACE, BACKUP],
+        Exit::Corrupt => vec![REPAIR, replace],
+        _ if diagnosis.opens => vec![replace, BACKUP],
         _ => {
             let mut choices = Vec::from_iter(first_remedy(diagnosis));
-            choices.extend([REPLACE, BACKUP]);
+            choices.extend([replace, BACKUP]);
             if diagnosis.plan.obstacles.is_empty() {
                 choices.push(ACCEPT);
             }

@@ -67,7 +67,10 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
         eprintln!("The store has further corruption; run `raft-rocks-ctl doctor` again.");
     }
     if let Some(refusal) = &repaired.restart_refusal {
-        eprintln!("The node cannot restart: {refusal}.");
+        eprintln!("The node cannot restart: {}.", refusal.text);
+        if refusal.needs_remedy {
+            eprintln!("`raft-rocks-ctl doctor` lists the choices.");
+        }
     }
     Ok(repaired.plan.exit)
 }

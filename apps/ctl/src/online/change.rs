@@ -1,12 +1,11 @@
 //! The commands that change the cluster; each waits until its change has taken effect.
 
 use anyhow::Result;
-use raft_rocks_grpc::NewMember;
 use raft_rocks_grpc::proto::{Member, StatusResponse};
+use raft_rocks_grpc::{ErrorKind, NewMember};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::view::View;
 use crate::args::Common;
 use crate::args::online::{AddArgs, MemberArgs, Target};
 use crate::exit::Failure;
@@ -32,13 +31,29 @@ async fn status_after_change(node: &Connection) -> Result<StatusResponse> {
 
 pub async fn init(common: &Common, target: &Target) -> Result<()> {
     let node = Connection::open(target).await?;
-    node.client.init().await?;
+    let is_created = match node.client.init().await {
+        Ok(()) => true,
+        // An empty node has this error too, if its seeds or its callers have a cluster.
+        Err(error)
+            if error.kind() == ErrorKind::AlreadyExists
+                && node.client.status().await?.cluster.is_some() =>
+        {
+            false
+        }
+        Err(error) => return Err(error.into()),
+    };
 
     let status = status_after_change(&node).await?;
     let id = status.number();
     let cluster = status.cluster();
-    let line = format!("node {id} has created cluster {cluster}");
-    report(common, &json!({ "id": id, "cluster_id": cluster }), &line)
+    let line = if is_created {
+        format!("node {id} has created cluster {cluster}")
+    } else {
+        format!("node {id} is a member of cluster {cluster} already; nothing has changed")
+    };
+
+    let document = json!({ "id": id, "cluster_id": cluster, "changed": is_created });
+    report(common, &document, &line)
 }
 
 pub async fn confirm_move(common: &Common, target: &Target) -> Result<()> {
@@ -87,21 +102,14 @@ pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
     )
 }
 
-fn find_member<'a>(view: &'a View, name: &str) -> Result<&'a Member> {
-    view.find(name)?.ok_or_else(|| {
-        let members = view.member_list();
-        Failure::refused(format!("no member {name}; the members are {members}"))
-    })
-}
-
 pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
     let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
-    let Member {
-        number: id,
-        address,
-        ..
-    } = find_member(&view, &args.member)?;
+    let Some(member) = view.find(&args.member)? else {
+        return confirm_removal(common, &node, view.number_of(&args.member)?).await;
+    };
+    let id = &member.number;
+    let address = &member.address;
 
     // A removal concerns all stores with this id, which an address does not suggest.
     if view.is_being_replaced(*id) && args.member != id.to_string() {
@@ -114,12 +122,21 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
 
     node.client.remove(*id).await?;
 
-    let document = json!({ "id": id, "address": address, "removed": true });
+    let document = json!({ "id": id, "address": address, "removed": true, "changed": true });
     report(
         common,
         &document,
         &format!("node {id} at {address} has left the cluster"),
     )
+}
+
+/// Succeeds if a number without a member was removed. The leader refuses one that never existed.
+async fn confirm_removal(common: &Common, node: &Connection, id: u64) -> Result<()> {
+    node.client.remove(id).await?;
+
+    let document = json!({ "id": id, "removed": true, "changed": false });
+    let line = format!("node {id} was removed already; nothing has changed");
+    report(common, &document, &line)
 }
 
 pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
@@ -130,7 +147,7 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
         address,
         is_voter,
         ..
-    } = find_member(&view, &args.member)?;
+    } = view.member(&args.member)?;
     if !is_voter {
         let message = format!("node {id} is a learner; promote it with `raft-rocks-ctl add {id}`");
         return Err(Failure::refused(message));

@@ -73,8 +73,24 @@ impl View {
         Ok(Some(first))
     }
 
+    /// Returns the member that [`find`](Self::find) finds, or fails.
+    pub fn member(&self, name: &str) -> Result<&Member> {
+        self.find(name)?.ok_or_else(|| {
+            let members = self.member_list();
+            Failure::refused(format!("no member {name}; the members are {members}"))
+        })
+    }
+
+    /// Returns the number of the member with this name. A number needs no member.
+    pub fn number_of(&self, name: &str) -> Result<u64> {
+        match name.parse() {
+            Ok(number) => Ok(number),
+            Err(_) => Ok(self.member(name)?.number),
+        }
+    }
+
     /// Returns the ids and addresses of all members, separated by commas.
-    pub fn member_list(&self) -> String {
+    fn member_list(&self) -> String {
         let members = self.status.members.iter();
         let named: Vec<_> = members
             .map(|member| format!("{} ({})", member.number, member.address))

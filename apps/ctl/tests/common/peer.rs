@@ -101,6 +101,10 @@ impl Admin for Service {
         unused()
     }
 
+    async fn check_ok_to_stop(&self, _: Request<MemberNumber>) -> Reply<Empty> {
+        unused()
+    }
+
     async fn promote(&self, _: Request<MemberNumber>) -> Reply<Empty> {
         unused()
     }

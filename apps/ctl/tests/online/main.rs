@@ -33,6 +33,9 @@ const REFUSED: i32 = 7;
 const UNREACHABLE: i32 = 6;
 const OUTCOME_UNKNOWN: i32 = 8;
 
+/// A command that waits only briefly for its node.
+const BRIEF_STATUS: [&str; 3] = ["status", "--timeout", "1"];
+
 /// Runs a command against a node of the cluster.
 async fn ask(cluster: &Cluster, id: u64, args: &[&str]) -> Output {
     let node = cluster.address(id);
@@ -136,8 +139,13 @@ async fn status_names_members_with_another_state() {
     shut_down(cluster).await;
 }
 
-/// Starts a node that waits for the operator's `command`, which succeeds only once.
-async fn start_by_command(cluster: &mut Cluster, number: u64, options: Options, command: &str) {
+/// Starts a node that waits for the operator's `command`, and returns the result of its repetition.
+async fn start_by_command(
+    cluster: &mut Cluster,
+    number: u64,
+    options: Options,
+    command: &str,
+) -> Output {
     let address = cluster.address(number);
     cluster.start_with(number, options).await;
 
@@ -147,8 +155,8 @@ async fn start_by_command(cluster: &mut Cluster, number: u64, options: Options, 
 
     assert_success(&ask_at(&address, &[command]).await);
     let again = ask_at(&address, &[command]).await;
-    assert_eq!(again.code, REFUSED, "{again}");
     until_running(cluster.node(number)).await;
+    again
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,9 +164,92 @@ async fn init_creates_cluster_once() {
     let mut cluster = prepared(1);
     let options = cluster.options(1).seeds([cluster.address(1)]);
 
-    start_by_command(&mut cluster, 1, options, "init").await;
+    let again = start_by_command(&mut cluster, 1, options, "init").await;
+    assert!(
+        assert_success(&again)
+            .stdout
+            .contains("nothing has changed")
+    );
     assert_eq!(cluster.leader().await, 1);
     shut_down(cluster).await;
+}
+
+/// Regression: a job that began before its node failed at once, despite its timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn init_waits_for_the_port() {
+    let mut cluster: Cluster = prepared(1);
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        "exec \"$@\" 2>&1",
+        "sh",
+        env!("CARGO_BIN_EXE_raft-rocks-ctl"),
+    ]);
+    command.args(["init", "--node", &cluster.address(1)]);
+
+    let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
+    let _job = Process::spawn(&mut command, move |line| drop(sender.send(line))).unwrap();
+    assert!(lines.recv().await.unwrap().starts_with("waiting"));
+
+    cluster.start(1).await;
+    assert!(lines.recv().await.unwrap().contains("has created"));
+    shut_down(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_fails_on_an_empty_node_that_members_call() {
+    let mut cluster = cluster_of(3).await;
+    cluster.wipe(3).await;
+    cluster.set_seeds([""; 0]);
+    cluster.start(3).await;
+
+    let output = ask(&cluster, 3, &["init"]).await;
+
+    assert_eq!(output.code, REFUSED, "{output}");
+    assert!(output.stderr.contains("calls the empty node"), "{output}");
+    shut_down(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ok_to_stop_names_the_missing_voter_and_can_wait_for_it() {
+    let mut cluster = cluster_of(3).await;
+    cluster.kill(3).await;
+    assert_success(&ask(&cluster, 1, &["ok-to-stop", "3", "--wait"]).await);
+
+    let output = ask(&cluster, 2, &["ok-to-stop"]).await;
+    assert_eq!(output.code, REFUSED, "{output}");
+    assert!(output.stderr.contains("node 2 must not stop"), "{output}");
+    assert!(output.stderr.contains("node 3"), "{output}");
+
+    let address = cluster.address(2);
+    let waiting = ask_at(&address, &["ok-to-stop", "--wait", "--json"]);
+    let (output, _) = tokio::join!(waiting, cluster.start(3));
+    assert_eq!(assert_success(&output).json()["id"], 2);
+    shut_down(cluster).await;
+}
+
+/// Regression: it named calls of `DurableNode`, and did not say what a forced cluster loses.
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_advises_in_the_words_of_the_runtime() {
+    let mut cluster = cluster_of(1).await;
+    let former = cluster.node(1).status().cluster.unwrap();
+    let root = TempDir::new().unwrap();
+    let [backup, store] = ["backup", "store"].map(|name| root.path().join(name));
+    cluster.node(1).backup(&backup).await.unwrap();
+    cluster.kill(1).await;
+    raft_rocks::RaftStore::restore(&backup, &store).unwrap();
+
+    let doctor = ctl_once(["doctor", store.to_str().unwrap()]);
+
+    assert!(!doctor.stdout.contains("DurableNode"), "{doctor}");
+    let (_, choices) = doctor.stdout.split_once("  1. ").unwrap();
+    let (best, last) = choices.split_once("  2. ").unwrap();
+    assert!(best.contains("aside"), "{doctor}");
+    assert!(
+        last.contains(&format!("force_new_cluster {former}/")),
+        "{doctor}"
+    );
+    assert!(last.contains("loses all writes"), "{doctor}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,7 +276,8 @@ async fn confirm_move_lets_node_run_at_new_address() {
     cluster.set_address(2, free_address().unwrap().to_string());
     let options = cluster.options(2).seeds([cluster.address(1)]);
 
-    start_by_command(&mut cluster, 2, options, "confirm-move").await;
+    let again = start_by_command(&mut cluster, 2, options, "confirm-move").await;
+    assert_eq!(again.code, REFUSED, "{again}");
     assert_success(&ask(&cluster, 1, &["transfer", "2"]).await);
     shut_down(cluster).await;
 }
@@ -262,6 +354,13 @@ async fn transfer_and_remove_wait_for_effect() {
         "{output}"
     );
     cluster.kill(follower).await;
+
+    let again = ask(&cluster, leader, &["remove", &follower.to_string()]).await;
+    assert!(
+        assert_success(&again)
+            .stdout
+            .contains("nothing has changed")
+    );
 
     // A node can also remove itself.
     let output = ask(&cluster, leader, &["remove", &leader.to_string(), "--json"]).await;
@@ -344,11 +443,11 @@ fn start_redis_port() -> String {
 async fn commands_refuse_wrong_address_or_options() {
     let cluster = cluster_of(1).await;
     let free = free_address().unwrap().to_string();
-    let output = ask_at(&free, &["status"]).await;
+    let output = ask_at(&free, &BRIEF_STATUS).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert_eq!(output.stdout, "");
 
-    let output = ask_at(&start_redis_port(), &["status"]).await;
+    let output = ask_at(&start_redis_port(), &BRIEF_STATUS).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert!(output.stderr.contains("peer port"), "{output}");
 
@@ -422,10 +521,10 @@ async fn commands_require_certificate_of_cluster() {
     assert_success(&output);
 
     for stranger in &strangers {
-        let output = ask_as(stranger, &["status"]).await;
+        let output = ask_as(stranger, &BRIEF_STATUS).await;
         assert_eq!(output.code, UNREACHABLE, "{output}");
     }
-    let output = ask(&cluster, 2, &["status"]).await;
+    let output = ask(&cluster, 2, &BRIEF_STATUS).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     shut_down(cluster).await;
 }

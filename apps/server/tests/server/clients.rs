@@ -166,7 +166,7 @@ fn local_cluster_of_the_manual_works_as_printed() {
     let blocks = section.split("```sh\n").skip(1);
     let commands = String::from_iter(blocks.map(|block| block.split_once("```").unwrap().0));
 
-    let build = "cargo build --release -p raft-rocks-server -p raft-rocks-ctl --features cluster\n";
+    let build = "cargo build --release -p raft-rocks-server -p raft-rocks-ctl\n";
     let commands = commands.strip_prefix(build).unwrap();
     let dir = TempDir::new().unwrap();
     std::fs::create_dir(dir.path().join("target")).unwrap();

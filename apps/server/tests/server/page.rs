@@ -108,6 +108,7 @@ async fn page_shows_changes_of_cluster() {
     until_reply(&cluster.nodes[0], "RAFTTRANSFER 1", "+OK\r\n");
     browser.open(&cluster.nodes[1]).await;
     browser.shows("#health", "Node 1 is the leader").await;
+    browser.shows("#picture", "unknown").await;
     browser
         .run("document.querySelector('#members a').click()")
         .await;

@@ -153,7 +153,7 @@ fn program_raises_its_limit_of_open_files() {
     let mut shell = command("sh");
     shell.current_dir(&dir).args(["-ec", &script, PROGRAM]);
     let process = Process::start(&mut shell, &dir.path().join("log")).unwrap();
-    process.wait_for_text("ready for clients");
+    process.wait_for_text("a member with a copy of the data");
 
     let limits = fs::read_to_string(format!("/proc/{}/limits", process.pid())).unwrap();
     let files = limits.lines().find(|line| line.contains("open files"));

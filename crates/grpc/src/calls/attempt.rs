@@ -24,7 +24,7 @@ use crate::mailbox::{AnyOutput, Claim, Consistency, Proposal, Reply, Route, Task
 use crate::net::budget::Budget;
 use crate::net::connector::channel;
 use crate::options::TIMEOUT_MAX;
-use crate::query::Query;
+use crate::query::{Barrier, Query};
 use crate::shared::{Shared, no_leader};
 
 /// A node, and the deadline of a request to it.
@@ -39,6 +39,14 @@ impl Call {
         Call {
             shared: Arc::clone(shared),
             deadline: Instant::now() + timeout.min(TIMEOUT_MAX),
+        }
+    }
+
+    /// Returns this call with a deadline that is at most `timeout` away.
+    pub(crate) fn within(&self, timeout: Duration) -> Call {
+        Call {
+            shared: Arc::clone(&self.shared),
+            deadline: self.deadline.min(Instant::now() + timeout),
         }
     }
 
@@ -190,6 +198,12 @@ impl Call {
         }
     }
 
+    /// Waits until this node has all commands that were acknowledged before the call.
+    pub(crate) async fn read_once(&self) -> Result<()> {
+        let barrier: Arc<dyn Query> = Arc::new(Barrier);
+        self.query_once(Consistency::Linearizable, &barrier).await
+    }
+
     /// Runs an action of `sender` on this node, which has to lead. Returns the encoded table after
     /// an edit.
     pub(crate) async fn lead(&self, action: Action, sender: Arc<Contact>) -> Result<Vec<u8>> {
@@ -238,19 +252,9 @@ impl Call {
         };
 
         let response = self.wait_for_effect("the leader", client.forward(request));
-        let status = match response.await? {
-            Ok(response) => return Ok(response.into_inner().table),
-            Err(status) => status,
-        };
-        let error = Error::from_status(&leader.address, &status);
-
-        // To the caller, `Stopped` would mean that its own node has stopped.
-        match error.kind() {
-            ErrorKind::Stopped => Err(Error::unavailable(format!(
-                "the leader at {} has stopped",
-                leader.address
-            ))),
-            _ => Err(error),
+        match response.await? {
+            Ok(response) => Ok(response.into_inner().table),
+            Err(status) => Err(Error::from_leader(&leader.address, &status)),
         }
     }
 

@@ -218,8 +218,8 @@ fn find_cluster(answers: &[Probed]) -> Result<Option<FoundCluster>> {
         })),
         None => Err(Error::unavailable(format!(
             "the cluster of {} has no leader; start a majority of its voters; if they are lost for \
-             good, stop the rest, and start the most recent one with the option \
-             force_new_cluster {:.32}/NUMBER",
+             good, give up the writes that only they had: stop the rest, and start the most recent \
+             one with the option force_new_cluster {:.32}/NUMBER",
             first.address, first.cluster
         ))),
     }

@@ -174,8 +174,8 @@ fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()
 
     if response.cluster != identity.cluster {
         return Err(Error::invalid(format!(
-            "{} belongs to another cluster; correct the seeds, or keep one cluster and start the \
-             nodes of the other with empty directories",
+            "{} belongs to another cluster; correct the seeds, or give up the data of one cluster, \
+             and start its nodes with empty directories",
             probed.address
         )));
     }

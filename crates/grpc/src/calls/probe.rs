@@ -57,7 +57,7 @@ pub(super) fn probe_all(
     }
     for member in members {
         if member.address != *own_address {
-            probes.spawn(probe_member(Arc::clone(shared), member.clone()));
+            probes.spawn(member_answers(Arc::clone(shared), member.clone()));
         }
     }
     probes
@@ -73,16 +73,18 @@ pub(super) async fn probe_seeds(shared: &Arc<Shared>, seeds: &[String]) -> Vec<P
     answers
 }
 
-async fn probe_member(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
-    let address = member.address;
-    let channel = channel(&address, shared.options.tls.as_ref(), Some(member.number));
-
-    let response = probe(&shared, channel, &address, member.id).await;
+async fn member_answers(shared: Arc<Shared>, member: Contact) -> Vec<Probed> {
     vec![Probed {
-        address,
+        response: probe_member(&shared, &member).await,
         target: Target::Member(member.number),
-        response,
+        address: member.address,
     }]
+}
+
+pub(super) async fn probe_member(shared: &Shared, member: &Contact) -> Result<ProbeResponse> {
+    let address = &member.address;
+    let channel = channel(address, shared.options.tls.as_ref(), Some(member.number));
+    probe(shared, channel, address, member.id).await
 }
 
 /// Probes each address of a seed's name.

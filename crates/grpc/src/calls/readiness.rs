@@ -1,17 +1,13 @@
-//! The check whether a node is ready for clients, and for the stop of the next node.
+//! The check whether a node is ready for clients.
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
-use tokio::time::Instant;
-
 use super::attempt::Call;
+use super::probe::probe_member;
 use super::vacancy::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::DesiredRole;
-use crate::mailbox::Consistency;
 use crate::members::plan::is_joint;
-use crate::query::{Barrier, Query};
 use crate::shared::Shared;
 use crate::shared::view::View;
 use crate::status::Phase;
@@ -22,17 +18,17 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
     let shared = &call.shared;
     check_state(shared)?;
 
-    let read_deadline = Instant::now() + shared.options.election_timeout();
-    let call = Call {
-        deadline: call.deadline.min(read_deadline),
-        ..call.clone()
-    };
-
-    let query: Arc<dyn Query> = Arc::new(Barrier);
-    match call.query_once(Consistency::Linearizable, &query).await {
+    let call = call.within(shared.options.election_timeout());
+    match call.read_once().await {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::Stopped => return Err(error),
         Err(error) => return Err(not_ready(shared, &format!("a read has failed: {error}"))),
+    }
+
+    // If every node became unready with the cluster's disks, a load balancer would end the reads.
+    if shared.published.view().is_disk_full() && may_leader_take_writes(&call).await {
+        let reason = "its disk is full; free space or enlarge the disk";
+        return Err(not_ready(shared, reason));
     }
 
     // Seeds that do not answer in time are no reason to keep clients away.
@@ -42,6 +38,22 @@ pub(crate) async fn check_ready(call: &Call) -> Result<()> {
 
     // The first check may have seen an outdated configuration. This one follows the read.
     check_state(shared)
+}
+
+/// Returns true unless the leader says that it takes no writes.
+async fn may_leader_take_writes(call: &Call) -> bool {
+    let shared = &call.shared;
+    let Some(leader) = shared.leader_contact() else {
+        return true;
+    };
+    if leader.address == shared.options.address {
+        return shared.published.view().takes_writes();
+    }
+
+    match call.wait("the leader", probe_member(shared, &leader)).await {
+        Ok(Ok(response)) => response.takes_writes,
+        _ => true,
+    }
 }
 
 /// Checks everything that needs no message.
@@ -56,8 +68,6 @@ fn check_state(shared: &Shared) -> Result<()> {
 
     let reason = if view.is_corrupt {
         "its store is corrupt; the log has the details".to_owned()
-    } else if view.raft.as_ref().is_some_and(|raft| raft.is_disk_full) {
-        "its disk is full; free space or enlarge the disk".to_owned()
     } else if let Some(reason) = shared.hang_reason() {
         reason
     } else if certificate_expiry.is_some_and(|expiry| expiry < SystemTime::now()) {
@@ -110,6 +120,8 @@ fn not_ready(shared: &Shared, reason: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use raft_rocks::raft::eraftpb::ConfState;
 
     use super::*;

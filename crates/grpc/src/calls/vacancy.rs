@@ -40,7 +40,8 @@ pub(crate) async fn check_none_runs(shared: &Arc<Shared>, addresses: &[String]) 
                 let text = format!(
                     "cannot force a new cluster: the node at {} runs in cluster {:.32}; if that \
                      cluster has a majority or can regain one, remove the option \
-                     force_new_cluster; otherwise stop its nodes, or remove them from the seeds",
+                     force_new_cluster; otherwise give up the writes that this store lacks, and stop \
+                     its nodes",
                     response.address, response.cluster
                 );
                 return Err(Error::new(ErrorKind::AlreadyExists, text));

@@ -96,6 +96,24 @@ pub(crate) fn is_joint(configuration: &ConfState) -> bool {
     !configuration.voters_outgoing.is_empty()
 }
 
+/// Returns how many of the fit voters a majority could lose, in the weaker half of a joint
+/// configuration. Returns `None` if they are no majority.
+pub(crate) fn spare_voters(
+    configuration: &ConfState,
+    is_fit: impl Fn(u64) -> bool,
+) -> Option<usize> {
+    let spare_in = |voters: &[u64]| {
+        let fit_voters = voters.iter().filter(|id| is_fit(**id)).count();
+        fit_voters.checked_sub(voters.len() / 2 + 1)
+    };
+
+    let spare = spare_in(&configuration.voters)?;
+    if !is_joint(configuration) {
+        return Some(spare);
+    }
+    Some(spare.min(spare_in(&configuration.voters_outgoing)?))
+}
+
 /// Returns whether `id` is a voter or a learner of a configuration that is not joint.
 pub(crate) fn contains(configuration: &ConfState, id: u64) -> bool {
     configuration.voters.contains(&id) || configuration.learners.contains(&id)

@@ -6,7 +6,7 @@ use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveN
 use raft_rocks::raft::eraftpb::ConfState;
 
 use super::address_book::AddressBook;
-use super::plan::{Change, next_change};
+use super::plan::{Change, next_change, spare_voters};
 use super::table::Liveness;
 use crate::error::{ErrorKind, Result};
 use crate::generated::peer::edit::Kind;
@@ -263,4 +263,17 @@ fn announced_contacts_are_bounded() {
         address_book.learn(&contact(id, id, "a", 0));
     }
     assert_eq!(address_book.contacts().len(), 256);
+}
+
+#[test]
+fn joint_configuration_needs_a_majority_in_each_half() {
+    let mut joint = ConfState::from(([1, 2, 4], [5]));
+    joint.voters_outgoing = vec![1, 2, 3];
+    let spare = |fit_ids: &[u64]| spare_voters(&joint, |id| fit_ids.contains(&id));
+
+    assert_eq!(spare(&[1, 2, 3, 4]), Some(1));
+    assert_eq!(spare(&[1, 2, 4]), Some(0));
+    assert_eq!(spare(&[1, 3, 4]), Some(0));
+    assert_eq!(spare(&[1, 4, 5]), None);
+    assert_eq!(spare(&[1, 3, 5]), None);
 }

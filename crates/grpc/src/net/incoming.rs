@@ -20,13 +20,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, timeout};
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use super::rate_limited_log::RateLimitedLog;
-use super::tls::Tls;
 
 /// The length of the HTTP/2 preface. A client begins with at least as many bytes, with or without
 /// TLS.
@@ -118,19 +118,23 @@ impl Stream for BoundedIncoming {
     }
 }
 
-/// Connections with a verified certificate. Handshakes run concurrently and count as connections.
+/// Connections after their handshakes. Handshakes run concurrently and count as connections.
 pub(crate) struct TlsIncoming {
     connections: BoundedIncoming,
-    tls: Tls,
+    /// Returns an acceptor with the current certificates.
+    acceptor: Box<dyn Fn() -> TlsAcceptor + Send>,
     handshakes: JoinSet<Option<TlsStream<BoundedStream>>>,
     refusals: Arc<RateLimitedLog>,
 }
 
 impl TlsIncoming {
-    pub(crate) fn new(connections: BoundedIncoming, tls: Tls) -> Self {
+    pub(crate) fn new(
+        connections: BoundedIncoming,
+        acceptor: impl Fn() -> TlsAcceptor + Send + 'static,
+    ) -> Self {
         TlsIncoming {
             connections,
-            tls,
+            acceptor: Box::new(acceptor),
             handshakes: JoinSet::new(),
             refusals: Arc::default(),
         }
@@ -138,7 +142,7 @@ impl TlsIncoming {
 
     fn start_handshake(&mut self, connection: BoundedStream) {
         let from = connection.connect_info().remote_addr();
-        let handshake = self.tls.acceptor().accept(connection);
+        let handshake = (self.acceptor)().accept(connection);
         let refusals = Arc::clone(&self.refusals);
         self.handshakes.spawn(async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake).await {

@@ -61,7 +61,7 @@ pub(crate) async fn serve(
                     .await
             }
             Some(tls) => {
-                let connections = TlsIncoming::new(connections, tls);
+                let connections = TlsIncoming::new(connections, move || tls.acceptor());
                 router
                     .serve_with_incoming_shutdown(connections, stop.cancelled())
                     .await

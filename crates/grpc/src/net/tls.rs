@@ -9,6 +9,7 @@
 
 use std::fmt;
 use std::fs;
+use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -16,17 +17,24 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig, version};
-use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
+use tokio_rustls::rustls::{self, RootCertStore, ServerConfig, version};
+use tokio_stream::Stream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::server::Connected;
+use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::incoming::{BoundedIncoming, TlsIncoming};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
@@ -80,7 +88,10 @@ struct Files {
 struct Credentials {
     /// The authority, the certificate and the key.
     pem: [String; 3],
+    /// For a node's own port, which demands a certificate of each caller.
     server: Arc<ServerConfig>,
+    /// For the port of an application, which also admits callers without one.
+    open_server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     /// Whether the authority accepted the certificate when it was read.
     verified: Result<(), String>,
@@ -229,16 +240,24 @@ impl Tls {
         self.party
     }
 
-    /// Returns the configuration for the application's own tonic server, which then asks each
-    /// caller for a certificate. It is a copy, which later renewals do not change.
+    /// Returns the connections to `listener` after their handshakes in TLS 1.3, for
+    /// `serve_with_incoming` of the application's own tonic server. Each handshake uses the current
+    /// certificates, so that server follows the renewals. Give it no `tls_config`.
     ///
-    /// The server may make these certificates optional, or trust further authorities. The node
-    /// verifies its own callers again.
-    pub fn server_config(&self) -> ServerTlsConfig {
-        let [authority, certificate, key] = self.credentials.lock().pem.clone();
-        ServerTlsConfig::new()
-            .identity(Identity::from_pem(certificate, key))
-            .client_ca_root(Certificate::from_pem(authority))
+    /// A caller needs no certificate, unless it calls the services of the node.
+    pub fn incoming(
+        &self,
+        listener: TcpListener,
+    ) -> impl Stream<
+        Item = io::Result<impl Connected + AsyncRead + AsyncWrite + Send + Unpin + use<>>,
+    > + Send
+    + use<> {
+        let never_aborted = CancellationToken::new();
+        let connections = BoundedIncoming::new(listener, Semaphore::MAX_PERMITS, never_aborted);
+
+        let tls = self.clone();
+        let acceptor = move || Arc::clone(&tls.credentials.lock().open_server).into();
+        TlsIncoming::new(connections, acceptor)
     }
 
     /// Returns the configuration for a tonic client of such a server, on any node of the cluster.
@@ -333,8 +352,10 @@ fn load_credentials(
         reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
     )]
     let provider = Arc::new(ring::default_provider());
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?;
+    let verifiers =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let verifier = verifiers.clone().build()?;
+    let open_verifier = verifiers.allow_unauthenticated().build()?;
 
     // Verify our own certificate as other nodes would. Only a renewal requires success.
     let chain =
@@ -343,15 +364,19 @@ fn load_credentials(
     let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
     let validity = common_validity(&chain)?;
 
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&version::TLS13])?
-        .with_client_cert_verifier(Arc::clone(&verifier))
-        .with_single_cert(chain, key)?;
-    config.alpn_protocols.push(HTTP_2.to_vec());
+    let server_with = |verifier| -> Result<_, rustls::Error> {
+        let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&version::TLS13])?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), key.clone_key())?;
+        config.alpn_protocols.push(HTTP_2.to_vec());
+        Ok(Arc::new(config))
+    };
 
     Ok(Credentials {
         pem,
-        server: Arc::new(config),
+        server: server_with(Arc::clone(&verifier))?,
+        open_server: server_with(open_verifier)?,
         verifier,
         verified: verified.map(drop).map_err(|e| e.to_string()),
         validity,

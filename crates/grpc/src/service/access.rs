@@ -36,8 +36,8 @@ fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party
     let chain = request.peer_certs().unwrap_or_default();
     let Some((leaf, intermediates)) = chain.split_first() else {
         return Err(Error::denied(
-            "the call has no certificate; pass one, and let the server ask for it with \
-             Tls::server_config",
+            "the call has no certificate; pass one, and let the server accept it with \
+             Tls::incoming",
         ));
     };
 

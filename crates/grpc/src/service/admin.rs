@@ -13,6 +13,7 @@ use crate::calls::attempt::Call;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
 use crate::calls::request::NewMember;
+use crate::calls::stop_check::check_ok_to_stop;
 use crate::error::{Error, Result};
 use crate::generated::admin::admin_server::Admin;
 use crate::generated::admin::{
@@ -44,6 +45,11 @@ impl Admin for AdminService {
 
     async fn check_ready(&self, request: Request<Empty>) -> RpcResult<Empty> {
         empty_response(check_ready(&self.authorize(&request)?).await)
+    }
+
+    async fn check_ok_to_stop(&self, request: Request<MemberNumber>) -> RpcResult<Empty> {
+        let number = request.get_ref().number;
+        empty_response(check_ok_to_stop(&self.authorize(&request)?, number).await)
     }
 
     async fn init(&self, request: Request<Empty>) -> RpcResult<Empty> {

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access::{admit, certified_number, check_header, check_sender};
 use crate::calls::attempt::Call;
 use crate::calls::joining::accept_invitation;
+use crate::calls::stop_check::{call_roll, check_is_fit};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
@@ -20,7 +21,7 @@ use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
     Contact, Edit, Empty, ForwardRequest, ForwardResponse, Frame, Header, Invitation,
-    InviteResponse, ProbeRequest, ProbeResponse,
+    InviteResponse, ProbeRequest, ProbeResponse, StopRequest,
 };
 use crate::mailbox::Arrival;
 use crate::net::connector::refuses_connections;
@@ -90,6 +91,7 @@ impl Peer for PeerService {
         // A hanging thread misses elections, and would send a joining node to a former leader.
         if !shared.is_thread_hanging() {
             response.leader = shared.leader_contact();
+            response.takes_writes = shared.published.view().takes_writes();
         }
         if let Some(header) = request.header
             && header.cluster == response.cluster
@@ -131,6 +133,25 @@ impl Peer for PeerService {
         let call = Call::new(&self.shared, DEFAULT_TIMEOUT);
         let result = Some(accept_invitation(&call, request.into_inner()).await?);
         Ok(Response::new(InviteResponse { result }))
+    }
+
+    async fn check_stop(&self, request: Request<StopRequest>) -> Result<Response<Empty>, Status> {
+        let certified = certified_number(&self.shared, &request)?;
+        let request = request.into_inner();
+        self.check_is_member(request.header, certified)?;
+
+        call_roll(&Call::new(&self.shared, TIMEOUT_MAX), request.number).await?;
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn check_voter(&self, request: Request<Header>) -> Result<Response<Empty>, Status> {
+        let certified = certified_number(&self.shared, &request)?;
+        self.check_is_member(Some(request.into_inner()), certified)?;
+
+        // The reason of a failure has to reach the leader before its own deadline.
+        let timeout = self.shared.options.election_timeout() / 2;
+        check_is_fit(&Call::new(&self.shared, timeout)).await?;
+        Ok(Response::new(Empty {}))
     }
 }
 
@@ -345,6 +366,12 @@ impl PeerService {
             response.members = address_book.contacts();
         }
         Ok(())
+    }
+
+    /// Fails unless a header is from a current member to this node.
+    fn check_is_member(&self, header: Option<Header>, certified: Option<u64>) -> Result<()> {
+        let sender = check_header(&self.shared, header, certified)?;
+        self.shared.address_book.lock().check(&sender)
     }
 
     /// Fails unless `sender` may request `action`. Any node may ask to join. Other actions need a

@@ -7,7 +7,7 @@ use raft_rocks_node::Role;
 use tokio::sync::watch;
 
 use crate::generated::peer::MemberTable;
-use crate::members::plan::{contains, is_joint};
+use crate::members::plan::{contains, is_joint, spare_voters};
 use crate::status::Phase;
 
 /// The state that the thread publishes after each step, before it responds to a caller.
@@ -33,6 +33,29 @@ impl View {
             && !is_joint(&self.configuration)
             && was_assigned
             && !contains(&self.configuration, id)
+    }
+
+    /// Returns how many voters the majority could lose, among those that have caught up and have
+    /// disk space. Returns `None` if these are no majority, or if this node does not lead.
+    pub(crate) fn spare_voters(&self) -> Option<usize> {
+        let raft = self
+            .raft
+            .as_ref()
+            .filter(|raft| raft.role == Role::Leader)?;
+        let is_fit = |id| match raft.followers.iter().find(|follower| follower.id == id) {
+            Some(follower) => follower.is_caught_up && !follower.is_disk_full,
+            None => id == raft.id && !raft.is_disk_full,
+        };
+        spare_voters(&self.configuration, is_fit)
+    }
+
+    /// Returns whether this node leads, and has the disk space and the majority for a write.
+    pub(crate) fn takes_writes(&self) -> bool {
+        !self.is_disk_full() && self.spare_voters().is_some()
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.raft.as_ref().is_some_and(|raft| raft.is_disk_full)
     }
 }
 

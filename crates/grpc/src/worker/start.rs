@@ -19,7 +19,7 @@ use raft_rocks_node::{DurableNode, NodeConfig, stored_node};
 use super::event_loop::EventLoop;
 use super::timed::{Timed, TimedNode};
 use crate::calls::vacancy::check_none_runs;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
 use crate::machine::Machine;
 use crate::mailbox::Start;
@@ -84,7 +84,7 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         return Err(Error::invalid(format!(
             "the store is a restored backup, or was repaired with a loss, and can lack votes; if \
              the other members have a leader, move the directory aside and start again; if the \
-             cluster is lost, {}",
+             cluster is lost, give up the writes that this store lacks, and {}",
             membership.as_survivor(shared).advice()
         )));
     }
@@ -173,32 +173,6 @@ pub(super) fn record_removal(shared: &Shared) -> Result<()> {
         .batch()
         .put_metadata(removal_name(&identity.cluster), []);
     Ok(batch.must_sync().write()?)
-}
-
-/// Returns the remedy for a store that cannot run in its cluster. It has the value of
-/// `force_new_cluster`, unless the store is unreadable.
-pub(super) fn remedy(shared: Option<&Shared>) -> String {
-    let mut remedy = "if the other members have a leader, move the directory aside and start \
-                      again; otherwise keep it, and repair it"
-        .to_owned();
-
-    if let Some(survivor) = shared.and_then(stored_survivor) {
-        remedy += &format!(", or {}", survivor.advice());
-    }
-    remedy
-}
-
-/// Returns the steps for both choices of an operator whose store contradicts its cluster.
-pub(super) fn divergence_steps(shared: Option<&Shared>) -> String {
-    let mut steps = "keep the directory; to follow the other members, start this node with an \
-                     empty one"
-        .to_owned();
-
-    if let Some(survivor) = shared.and_then(stored_survivor) {
-        let advice = survivor.advice();
-        steps += &format!("; to continue from its data instead, stop all nodes, and {advice}");
-    }
-    steps
 }
 
 /// Returns the value of `force_new_cluster` for this store, if it has a readable node.
@@ -389,8 +363,8 @@ impl Membership {
             return Ok(None);
         };
         let record = LocalRecord::decode(record.as_slice()).map_err(|error| {
-            Error::failed(format!("cannot decode the node's record: {error}"))
-                .with_advice(&remedy(None))
+            let text = format!("cannot decode the node's record: {error}");
+            Error::new(ErrorKind::Corruption, text)
         })?;
 
         // The record's table serves only until the node has stored a replicated one.
@@ -467,7 +441,7 @@ impl Membership {
                 {
                     let advice = self.as_survivor(shared).advice();
                     let advice = format!("to repeat the forced start, {advice}");
-                    return Err(Error::from(error).with_advice(&advice));
+                    return Err(Error::from(error).with_remedy(&advice));
                 }
                 Err(error) => return Err(error.into()),
             };

@@ -160,8 +160,7 @@ async fn node_verifies_callers_that_the_server_of_the_application_admits() {
         let address = &cluster.address(1);
         let blue = cluster.authority().unwrap();
         let further = Authority::new("blue").unwrap();
-        let tls = issue(blue, Party::Node(1), &[blue, &further]).server_config();
-        serve(&node, Some(tls.client_auth_optional(true)));
+        serve(&node, Some(issue(blue, Party::Node(1), &[blue, &further])));
 
         let anonymous =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(bundle(&[blue])));
@@ -219,10 +218,7 @@ async fn follower_forwards_with_its_renewed_certificate() {
     let [first, second] = [1, 2].map(|number| issue(&old, Party::Node(number), &[&old, &new]));
 
     let options = cluster.options(1).tls(first.clone()).without_listener();
-    serve(
-        &cluster.start_with(1, options).await,
-        Some(first.server_config()),
-    );
+    serve(&cluster.start_with(1, options).await, Some(first.clone()));
     cluster
         .start_with(2, cluster.options(2).tls(second.clone()))
         .await;
@@ -233,6 +229,30 @@ async fn follower_forwards_with_its_renewed_certificate() {
         .unwrap();
     first.renew(&issue(&new, Party::Node(1), &[&new])).unwrap();
     cluster.node(2).hand_over_to(1).await.unwrap();
+}
+
+/// Regression: that server kept its first certificate, while the status showed the renewed one.
+#[tokio::test]
+async fn server_of_the_application_serves_the_renewed_files() {
+    let mut cluster = prepared(1);
+    let old = Authority::new("blue").unwrap();
+    let new = Authority::new("blue").unwrap();
+    let dir = scratch().unwrap();
+
+    let tls = read_files(&write_files(dir.path(), &old, Party::Node(1)));
+    let options = cluster.options(1).tls(tls.clone()).without_listener();
+    serve(&cluster.start_with(1, options).await, Some(tls));
+    let address = cluster.address(1);
+    let connect_as = async |authority: &Authority| {
+        let tls = authority.issue_tls(Party::Client).unwrap();
+        AdminClient::connect(&address, Some(&tls)).await.ok()
+    };
+    assert!(connect_as(&old).await.is_some());
+
+    write_files(dir.path(), &new, Party::Node(1));
+
+    until("the new certificate", async || connect_as(&new).await).await;
+    assert!(connect_as(&old).await.is_none());
 }
 
 /// Regression: only the server read its files again, so a restart was needed after each renewal.

@@ -1,9 +1,10 @@
 //! Nodes whose disks are filled by another program, or by their own rows.
 
-use raft_rocks_grpc::{Consistency, ErrorKind, Node, Status};
+use raft_rocks::RaftStore;
+use raft_rocks_grpc::{AdminClient, Consistency, ErrorKind, Node, Status};
 use raft_rocks_node::{Context, MachineResult, RowMachine};
 use raft_rocks_testkit::disk::Disk;
-use raft_rocks_testkit::{small_files, until};
+use raft_rocks_testkit::{scratch, small_files, until};
 
 use crate::cluster::{fast_options, wait_for};
 use crate::machine::count;
@@ -132,6 +133,28 @@ async fn full_node_deletes_its_redundant_snapshot_and_restarts_without_it() {
     disk.resize_to_leave(256 * MIB).unwrap();
     let node = start(&disk, Some(0)).await;
     assert_has(&node, 0).await;
+    node.stop().await.unwrap();
+}
+
+/// Regression: the node was not ready, and refused the backup although half of its disk was free.
+#[tokio::test]
+async fn node_that_its_rows_have_filled_is_ready_and_sends_a_backup() {
+    let Some(disk) = small_disk() else { return };
+    disk.resize_to_leave(64 * MIB).unwrap();
+    let node = start(&disk, None).await;
+    node.init().await.unwrap();
+    let key_count = fill(&node, 0).await;
+
+    node.check_ready().await.unwrap();
+    let root = scratch().unwrap();
+    let client = AdminClient::connect(&node.status().address, None).await;
+    let backup = root.path().join("backup");
+    client.unwrap().backup(&backup, |_| {}).await.unwrap();
+    node.stop().await.unwrap();
+
+    RaftStore::restore(backup, root.path().join("store")).unwrap();
+    let node = start(&disk, None).await;
+    assert_has(&node, key_count - 1).await;
     node.stop().await.unwrap();
 }
 

@@ -44,6 +44,7 @@ mod second_clusters;
 mod snapshots;
 mod starts;
 mod steady;
+mod stop_checks;
 mod stops;
 mod test_cluster;
 

@@ -16,7 +16,7 @@ use crate::steady::assert_fails;
 pub const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The advice for a directory that cannot restart.
 pub const REMEDY: &str = "if the other members have a leader, move the directory aside and start \
-    again; otherwise keep it, and repair it";
+    again; otherwise keep it, and run `raft-rocks-ctl doctor` on it";
 
 /// Halves the silence after which a member is replaced.
 pub fn quick_elections(options: Options) -> Options {

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, Node, Party};
+use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, Node, Party, Tls};
 use raft_rocks_node::MachineResult;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tonic::transport::ServerTlsConfig;
-use tonic::transport::server::{Router, TcpIncoming};
+use tonic::transport::server::TcpIncoming;
 
 use crate::admin::connect;
 use crate::echo::{Echo, patterned};
@@ -17,15 +16,11 @@ use crate::steady::{COMMAND_BYTES_MAX, assert_fails, form, in_time, steady, stea
 /// The time in which the calls of clients can end after the stop of the node.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Serves until the node has stopped, and returns the cause of its stop.
+/// Runs a server whose shutdown begins with the stop of the node. Returns the cause of that stop.
 async fn serve_until_stop<M>(
     node: &Node<M>,
-    router: Router,
-    port: TcpIncoming,
+    serving: impl Future<Output = Result<(), tonic::transport::Error>>,
 ) -> MachineResult<()> {
-    let stop = async { drop(node.stopped().await) };
-    let serving = router.serve_with_incoming_shutdown(port.with_nodelay(Some(true)), stop);
-
     // tonic alone would wait forever for a client that is frozen, or keeps a stream open.
     let deadline = async {
         drop(node.stopped().await);
@@ -39,24 +34,28 @@ async fn serve_until_stop<M>(
 }
 
 /// Serves the routes of a node as the guide does, until the node has stopped.
-pub fn serve<M: Machine>(node: &Node<M>, tls: Option<ServerTlsConfig>) -> JoinHandle<()> {
+pub fn serve<M: Machine>(node: &Node<M>, tls: Option<Tls>) -> JoinHandle<()> {
     serve_at(node, &node.status().address, tls)
 }
 
-pub fn serve_at<M: Machine>(
-    node: &Node<M>,
-    address: &str,
-    tls: Option<ServerTlsConfig>,
-) -> JoinHandle<()> {
-    let mut server = node.server_builder();
-    if let Some(tls) = tls {
-        server = server.tls_config(tls).unwrap();
-    }
-    let router = server.add_routes(node.routes());
-    let port = TcpIncoming::bind(address.parse().unwrap()).unwrap();
+pub fn serve_at<M: Machine>(node: &Node<M>, address: &str, tls: Option<Tls>) -> JoinHandle<()> {
+    let router = node.server_builder().add_routes(node.routes());
+    let listener = std::net::TcpListener::bind(address).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let listener = TcpListener::from_std(listener).unwrap();
 
     let node = node.clone();
-    tokio::spawn(async move { serve_until_stop(&node, router, port).await.unwrap() })
+    tokio::spawn(async move {
+        let stop = async { drop(node.stopped().await) };
+        let result = if let Some(tls) = tls {
+            let serving = router.serve_with_incoming_shutdown(tls.incoming(listener), stop);
+            serve_until_stop(&node, serving).await
+        } else {
+            let port = TcpIncoming::from(listener).with_nodelay(Some(true));
+            serve_until_stop(&node, router.serve_with_incoming_shutdown(port, stop)).await
+        };
+        result.unwrap();
+    })
 }
 
 /// Regression: the guide's server kept running after the shutdown of its node.
@@ -86,7 +85,7 @@ async fn default_server_carries_the_largest_command_and_ends_with_its_node() {
                 .start_with(number, cluster.options(number).without_listener())
                 .await;
             let tls = cluster.tls(Party::Node(number));
-            servers.push(serve(&node, tls.map(|tls| tls.server_config())));
+            servers.push(serve(&node, tls));
         }
         form(&cluster).await;
 
@@ -108,5 +107,5 @@ async fn node_with_tls_refuses_the_calls_of_a_server_without_it() {
     serve(&node, None);
 
     let result = AdminClient::connect(&cluster.address(1), None).await;
-    assert_fails(result, ErrorKind::PermissionDenied, "Tls::server_config");
+    assert_fails(result, ErrorKind::PermissionDenied, "Tls::incoming");
 }

@@ -1,15 +1,15 @@
 //! `check_ready`.
 
-use raft_rocks_grpc::{Consistency, ErrorKind, Node};
+use raft_rocks_grpc::{Consistency, ErrorKind, Node, Status};
 
 use crate::admin::connect;
-use crate::cluster::{fast_options, prepared, wait_for};
+use crate::cluster::{prepared, wait_for};
 use crate::machine::{COUNTS, Counter};
 use crate::operator::{
     SHORT_TIMEOUT, raft_id, raft_ids, wait_until_ready, wait_until_running, write,
 };
 #[cfg(target_os = "linux")]
-use crate::operator::{join_as_learner, small_disk, start_elsewhere};
+use crate::operator::{join_as_learner, kill_all, small_disk, start_elsewhere};
 use crate::steady::{assert_fails, hang, steady};
 
 async fn assert_not_ready(node: &Node<Counter>, reason: &str) {
@@ -79,18 +79,28 @@ async fn hanging_or_stopped_node_is_not_ready() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn node_is_not_ready_while_its_disk_is_full() {
-    let Some(disk) = small_disk() else { return };
-    let options = fast_options("127.0.0.1:0");
-    let node = Node::start(disk.store(), Counter, options).await.unwrap();
-    node.init().await.unwrap();
-    wait_until_ready(&node).await;
+async fn full_node_is_not_ready_while_the_leader_takes_writes() {
+    let (Some(second), Some(third)) = (small_disk(), small_disk()) else {
+        return;
+    };
+    let mut cluster = steady(3);
+    cluster.set_dir(2, second.store());
+    cluster.set_dir(3, third.store());
+    let mut cluster = cluster.formed().await;
+    let is_full = |status: &Status| status.raft.as_ref().unwrap().is_disk_full;
 
-    disk.resize_to_leave(1 << 20).unwrap();
-    wait_for(&node, |status| status.raft.as_ref().unwrap().is_disk_full).await;
-    assert_not_ready(&node, "its disk is full").await;
+    third.resize_to_leave(1 << 20).unwrap();
+    wait_for(cluster.node(3), is_full).await;
+    let refusal = cluster.node(3).check_ready().await;
+    assert_fails(refusal, ErrorKind::Unavailable, "its disk is full");
+    let refusal = cluster.node(1).check_ok_to_stop(2).await;
+    assert_fails(refusal, ErrorKind::Unavailable, "node 3: its disk is full");
 
-    disk.resize_to_leave(256 << 20).unwrap();
-    wait_until_ready(&node).await;
-    node.stop().await.unwrap();
+    // No majority has space now, so the full nodes are as good as any.
+    second.resize_to_leave(1 << 20).unwrap();
+    wait_for(cluster.node(2), is_full).await;
+    for node in cluster.nodes().values() {
+        wait_until_ready(node).await;
+    }
+    kill_all(&mut cluster).await;
 }

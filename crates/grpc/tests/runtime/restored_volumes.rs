@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use raft_rocks_grpc::{Error, ErrorKind, Node};
+use raft_rocks_grpc::{ErrorKind, Node};
 use raft_rocks_testkit::copy_dir;
 
 use crate::cluster::{Cluster, prepared};
@@ -29,19 +29,25 @@ fn term_of(node: &Node<Counter>) -> u64 {
 }
 
 /// Checks that a node stops and stays stopped, with advice that keeps its data.
-async fn assert_diverges(cluster: &mut Cluster, number: u64) -> Error {
+async fn assert_diverges(cluster: &mut Cluster, number: u64) {
     let end = end_of(cluster, number).await;
     assert_fails(end, ErrorKind::Corruption, "keep the directory");
 
     let restart = attempt_start(cluster, number).await;
     let error = assert_fails(restart, ErrorKind::Corruption, "keep the directory");
     assert!(error.node_error().unwrap().is_divergence());
-    error
+
+    // Regression: the text ended with a forced cluster, which lost all writes since the copy.
+    let text = error.to_string();
+    assert!(
+        !text.contains("force") && !text.contains("new Raft id"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
-async fn older_copy_at_the_same_address_stops_with_the_advice() {
-    let mut cluster = steady(2).formed().await;
+async fn older_copy_at_the_same_address_stops_with_advice_that_loses_nothing() {
+    let mut cluster = steady(3).formed().await;
     cluster.kill(2).await;
     take_snapshot(&cluster, 2);
     write(&cluster.start(2).await, "x").await;
@@ -50,6 +56,9 @@ async fn older_copy_at_the_same_address_stops_with_the_advice() {
     restore_snapshot(&cluster, 2);
     cluster.start(2).await;
     assert_diverges(&mut cluster, 2).await;
+
+    fs::rename(cluster.dir(2), cluster.dir(9)).unwrap();
+    assert!(has(&cluster.start(2).await, "x").await);
 }
 
 /// Regression: the member never applied again, or mixed both histories, and logged no error.
@@ -84,11 +93,10 @@ async fn member_with_the_only_copy_of_a_command_stops_and_can_force_a_cluster() 
     }
     write(cluster.node(1), "new").await;
     cluster.start(3).await;
-    let error = assert_diverges(&mut cluster, 3).await;
+    assert_diverges(&mut cluster, 3).await;
     write(cluster.node(2), "new").await;
 
-    let text = error.to_string();
-    let (_, value) = text.rsplit_once("force_new_cluster ").unwrap();
+    let value = format!("{}/3", cluster.node(1).status().cluster.unwrap());
     kill_all(&mut cluster).await;
     let options = cluster.options(3).force_new_cluster(value);
     assert!(has(&cluster.start_with(3, options).await, "forgotten").await);
