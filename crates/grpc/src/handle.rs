@@ -367,12 +367,14 @@ impl<M> Node<M> {
     /// move it to another disk. To use it, call [`RaftStore::restore`], and then
     /// [force a new cluster](Options::force_new_cluster).
     ///
+    /// External data is in the backup as a snapshot and the entries after it, from which that start
+    /// rebuilds an empty database. The disk needs the space for this snapshot.
+    ///
     /// # Errors
     /// No backup was made after any error:
     /// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`]: the node has no cluster, or a
     ///   linearizable read has failed.
-    /// - [`ErrorKind::InvalidInput`]: `dir` is not empty, or the machine has external data, which
-    ///   the backup would lack.
+    /// - [`ErrorKind::InvalidInput`]: `dir` is not empty.
     /// - [`ErrorKind::StorageFull`], [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: as in
     ///   [`RaftStore::backup`].
     pub async fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {

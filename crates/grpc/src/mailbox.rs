@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use raft_rocks_node::Envelope;
+use raft_rocks_node::{Backup, Envelope};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::error::{Error, ErrorKind, Result};
@@ -75,6 +75,9 @@ pub(crate) enum Task {
     Snapshot {
         reply: Reply<u64>,
     },
+    BeginBackup {
+        reply: Reply<Backup>,
+    },
     /// Deletes the applied entries.
     #[cfg(feature = "testing")]
     Compact {
@@ -89,6 +92,7 @@ impl Task {
             Task::Propose(Proposal { reply, .. }) => reply.send(Err(error)),
             Task::Lead { reply, .. } => reply.send(Err(error)),
             Task::Snapshot { reply } => reply.send(Err(error)),
+            Task::BeginBackup { reply } => reply.send(Err(error)),
             #[cfg(feature = "testing")]
             Task::Compact { reply } => reply.send(Err(error)),
         }
@@ -100,6 +104,7 @@ impl Task {
             Task::Propose(Proposal { reply, .. }) => reply.is_abandoned(),
             Task::Lead { reply, .. } => reply.is_abandoned(),
             Task::Snapshot { reply } => reply.is_abandoned(),
+            Task::BeginBackup { reply } => reply.is_abandoned(),
             #[cfg(feature = "testing")]
             Task::Compact { reply } => reply.is_abandoned(),
         }

@@ -4,10 +4,7 @@ use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_rocks_node::DataLocation;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-
-use crate::error::{Error, Result};
 
 /// The name of the directory for outgoing backups, in the directory of the store.
 const OUTGOING_DIR: &str = "outgoing-backup";
@@ -20,26 +17,14 @@ const OUTGOING_DIR: &str = "outgoing-backup";
 pub(crate) struct Backups {
     outgoing_dir: PathBuf,
     turn: Arc<Mutex<()>>,
-    has_external_data: bool,
 }
 
 impl Backups {
-    pub(crate) fn new(store_dir: &Path, location: DataLocation) -> Self {
+    pub(crate) fn new(store_dir: &Path) -> Self {
         Backups {
             outgoing_dir: store_dir.join(OUTGOING_DIR),
             turn: Arc::default(),
-            has_external_data: matches!(location, DataLocation::External { .. }),
         }
-    }
-
-    pub(crate) fn check_is_possible(&self) -> Result<()> {
-        if self.has_external_data {
-            return Err(Error::invalid(
-                "the machine has its data outside of the store, so the backup would lack it; copy \
-                 that data, and then call RaftStore::backup",
-            ));
-        }
-        Ok(())
     }
 
     /// Deletes the remains of a crash. The caller must have locked the store.

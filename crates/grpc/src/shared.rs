@@ -136,6 +136,24 @@ impl Shared {
         storage.ok_or_else(|| self.mailbox.stopped_error())
     }
 
+    /// Waits until a backup is ready, or the node stops. There is no deadline, because the time of
+    /// its snapshot grows with the data, as that of the copy does.
+    pub(crate) async fn wait_for_backup(&self, backup: &raft_rocks_node::Backup) -> Result<()> {
+        while !backup.is_ready()? {
+            let pause = tokio::time::sleep(self.options.tick);
+            if self
+                .tasks
+                .stopping
+                .run_until_cancelled(pause)
+                .await
+                .is_none()
+            {
+                return Err(self.mailbox.stopped_error());
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn table(&self) -> Arc<MemberTable> {
         Arc::clone(self.address_book.lock().table())
     }

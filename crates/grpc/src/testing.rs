@@ -17,7 +17,7 @@
 //!
 //! # #[tokio::main]
 //! # async fn main() -> MachineResult<()> {
-//! let cluster = TestCluster::new(3, || Register).formed().await;
+//! let cluster = TestCluster::new(3, |_| Register).formed().await;
 //!
 //! let former_leader = cluster.leader().await;
 //! cluster.isolate(former_leader);
@@ -82,7 +82,7 @@ pub struct TestCluster<M> {
     seeds: Option<Vec<String>>,
     authority: Option<Authority>,
     isolated: Arc<Mutex<BTreeSet<u64>>>,
-    new_machine: Box<dyn Fn() -> M + Send + Sync>,
+    new_machine: Box<dyn Fn(&Path) -> M + Send + Sync>,
     customize: Box<dyn Fn(Options) -> Options + Send + Sync>,
     on_start: StartHook<M>,
     root: Arc<TempDir>,
@@ -91,8 +91,9 @@ pub struct TestCluster<M> {
 /// # Setup
 impl<M: Machine> TestCluster<M> {
     /// Prepares the nodes 1 to `size`, but starts none. Each start gets a machine from
-    /// `new_machine`.
-    pub fn new(size: u64, new_machine: impl Fn() -> M + Send + Sync + 'static) -> Self {
+    /// `new_machine`, which is passed the node's directory. A database in that directory outlasts a
+    /// [restart](Self::restart), and goes with the store at a [wipe](Self::wipe).
+    pub fn new(size: u64, new_machine: impl Fn(&Path) -> M + Send + Sync + 'static) -> Self {
         TestCluster::new_in(std::env::temp_dir(), size, new_machine)
     }
 
@@ -100,7 +101,7 @@ impl<M: Machine> TestCluster<M> {
     pub fn new_in(
         parent: impl AsRef<Path>,
         size: u64,
-        new_machine: impl Fn() -> M + Send + Sync + 'static,
+        new_machine: impl Fn(&Path) -> M + Send + Sync + 'static,
     ) -> Self {
         TestCluster {
             size,
@@ -186,7 +187,12 @@ impl<M: Machine> TestCluster<M> {
 
     /// Starts a node with other options than its [usual ones](Self::options).
     pub async fn start_with(&mut self, number: u64, options: Options) -> Node<M> {
-        let started = self.try_start(number, (self.new_machine)(), options).await;
+        let dir = self.dir(number);
+        std::fs::create_dir_all(&dir).expect("a directory");
+
+        let started = self
+            .try_start(number, (self.new_machine)(&dir), options)
+            .await;
         started.expect("a started node")
     }
 

@@ -53,7 +53,7 @@ impl<M: Machine> Worker<M> {
         // A missing store can be created safely, because it gets a new Raft id.
         let storage = RaftMachineStorage::open_or_create(dir, store_options)
             .map_err(|error| with_corruption_advice(error.into()))?;
-        let backups = Backups::new(dir, machine.location());
+        let backups = Backups::new(dir);
         backups.delete_outgoing();
         let shared = Arc::new(Shared::new(options, &storage, backups, stopping)?);
 

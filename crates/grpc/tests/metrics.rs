@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -87,7 +86,7 @@ struct Cluster {
 impl Cluster {
     async fn of(size: u64) -> Cluster {
         let _recorder = exclusive_recorder().await;
-        let mut nodes = TestCluster::new_in(memory_dir(), size, || Keys { number: 0 }).with_tls();
+        let mut nodes = TestCluster::new_in(memory_dir(), size, |_| Keys { number: 0 }).with_tls();
 
         for number in 1..=size {
             let mut options = nodes.options(number).timeout(DEADLINE);

@@ -70,6 +70,21 @@ pub trait StateMachine {
     /// [index](crate::Error::index).
     fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Self::Output>;
 
+    /// Ends a *batch*, which is one or more commands since the last such call. A machine with
+    /// [external](DataLocation::External) data commits their transaction here, with
+    /// [`Context::index`], the index of the last one. The default does nothing.
+    ///
+    /// The node makes this call before it reports an output of the batch or its applied index,
+    /// before any other call of the machine, and before a reader can see the machine. Batches differ
+    /// between nodes, so neither the state nor an output may depend on where they end.
+    ///
+    /// An error or a panic stops the node, and no command of the batch is reported as applied. A
+    /// batch does not end after a failure of `apply`.
+    fn end_batch(&mut self, context: &Context<'_>) -> MachineResult<()> {
+        let _ = context;
+        Ok(())
+    }
+
     /// Writes the whole state to `out`, which is buffered. Return the errors of `out`: after that
     /// of a full disk, the node continues and asks again later.
     fn snapshot(&self, out: &mut dyn Write, context: &Context<'_>) -> MachineResult<()>;
@@ -134,8 +149,12 @@ pub enum DataLocation {
     /// All data is in column families of the store, and the machine reads and changes it through
     /// its [`Context`]. A start continues after the last command whose changes have survived.
     Store,
-    /// The data is in a database of the application. Each `apply` and `restore` changes the data
-    /// and records [`Context::index`] in one atomic write, which needs no sync.
+    /// The data is in a database of the application. Each change of it is atomic with a record of
+    /// [`Context::index`], and needs no sync. That change is a `restore`, an `apply`, or all
+    /// commands of a [batch](StateMachine::end_batch).
+    ///
+    /// If the data is behind the store at a start, the node rebuilds it from the stored snapshot
+    /// and the log, or refuses it unchanged. A [backup](crate::DurableNode::begin_backup) has both.
     External {
         /// The recorded index, or 0 in a new database. The node skips the commands up to it.
         applied_index: u64,
@@ -178,6 +197,11 @@ pub(super) fn apply<M: StateMachine>(
         })),
         result => result,
     }
+}
+
+pub(super) fn end_batch(machine: &mut impl StateMachine, context: &Context<'_>) -> Result<()> {
+    let result = machine.end_batch(context);
+    into_node_result(result, "end the batch", context.index())
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

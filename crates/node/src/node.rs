@@ -28,6 +28,7 @@ use crate::replication::disputes::Disputes;
 use crate::replication::followers::Followers;
 use crate::replication::reorder::EarlyAppends;
 use crate::replication::stall::Stall;
+use crate::snapshot::backup::Backup;
 use crate::snapshot::receiver::SnapshotReceiver;
 use crate::space::admission::NodeSpace;
 use crate::state::AppliedState;
@@ -334,6 +335,16 @@ impl<M: StateMachine> DurableNode<M> {
     /// without the snapshot, a later call may discard it.
     pub fn request_snapshot(&mut self) {
         self.state.request_snapshot();
+    }
+
+    /// Begins a backup of this node, which another thread can then [write](Backup::write). Make a
+    /// [read](Self::read) first, so that the backup has all acknowledged commands.
+    ///
+    /// [External](crate::DataLocation::External) data is not in the store, so its backup has a
+    /// snapshot and the entries after it. The node creates that snapshot unless it has one. It
+    /// postpones its compactions until the result is dropped, unless the disk fills up.
+    pub fn begin_backup(&mut self) -> Backup {
+        self.state.begin_backup()
     }
 
     /// Waits until a [frozen](StateMachine::freeze) state is written, and stores its snapshot.

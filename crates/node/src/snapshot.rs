@@ -24,6 +24,7 @@
 //! A snapshot that fits in one chunk is sent *whole*, as an ordinary `MsgSnapshot` with data. The
 //! exception is data that the store would take for a reference, which always travels in chunks.
 
+pub(crate) mod backup;
 pub(crate) mod demand;
 pub(crate) mod job;
 pub(crate) mod receiver;

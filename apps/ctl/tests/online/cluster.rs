@@ -11,7 +11,7 @@ pub type Cluster<M = Appender> = TestCluster<M>;
 
 /// Prepares a cluster, but starts no node.
 pub fn prepared<M: Machine + Default>(size: u64) -> Cluster<M> {
-    let mut cluster = TestCluster::new_in(memory_dir(), size, M::default);
+    let mut cluster = TestCluster::new_in(memory_dir(), size, |_| M::default());
     cluster.set_options(|options| options.timeout(DEADLINE));
     cluster
 }

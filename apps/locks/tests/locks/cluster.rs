@@ -17,7 +17,7 @@ use tonic::transport::server::TcpIncoming;
 const LONG_TTL: Duration = Duration::from_secs(600);
 
 async fn start_cluster() -> TestCluster<Locks> {
-    let mut cluster = TestCluster::new(3, || Locks::new(VERSION)).on_start(|node| {
+    let mut cluster = TestCluster::new(3, |_| Locks::new(VERSION)).on_start(|node| {
         let port = TcpIncoming::bind(node.status().address.parse().unwrap());
         tokio::spawn(service::serve(node.clone(), port.unwrap()));
         tokio::spawn(timers::run(node.clone()));

@@ -29,7 +29,7 @@ impl InProcess {
     /// have an effect.
     pub fn of(count: u64, flags: &str) -> InProcess {
         let runtime = Runtime::new().expect("a runtime");
-        let mut cluster = TestCluster::new_in(memory_dir(), count, || Strings);
+        let mut cluster = TestCluster::new_in(memory_dir(), count, |_| Strings);
 
         // A pause of a busy machine must not move the lead.
         cluster

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::RaftStore;
+use raft_rocks_node::Backup;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,9 +28,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) type Parts = ReceiverStream<Result<BackupPart, Status>>;
 
-/// Begins a backup of `store` in the background, and returns its parts. It ends early if the result
+/// Writes a backup in the background, and returns its parts. It ends early if the result
 /// is dropped or the node stops.
-pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, outgoing: OutgoingBackup) -> Parts {
+pub(crate) fn send(shared: &Arc<Shared>, backup: Backup, outgoing: OutgoingBackup) -> Parts {
     let (queue, parts) = mpsc::channel(QUEUE_LEN);
     let sender = Sender {
         shared: Arc::clone(shared),
@@ -40,7 +40,7 @@ pub(crate) fn send(shared: &Arc<Shared>, store: RaftStore, outgoing: OutgoingBac
     shared
         .tasks
         .runtime
-        .spawn_blocking(move || sender.run(store, outgoing));
+        .spawn_blocking(move || sender.run(backup, outgoing));
     ReceiverStream::new(parts)
 }
 
@@ -51,10 +51,10 @@ struct Sender {
 
 impl Sender {
     /// Blocks until the backup is sent and deleted.
-    fn run(self, store: RaftStore, outgoing: OutgoingBackup) {
+    fn run(self, backup: Backup, outgoing: OutgoingBackup) {
         let dir = outgoing.backup_dir();
         let result = self
-            .prepare(store, &dir)
+            .prepare(backup, &dir)
             .and_then(|()| self.send_files(&dir));
 
         // A receiver that sees the end finds no files on the node.
@@ -67,7 +67,7 @@ impl Sender {
     }
 
     /// Writes the backup to `dir`, and meanwhile keeps the receiver from timing out.
-    fn prepare(&self, store: RaftStore, dir: &Path) -> Result<()> {
+    fn prepare(&self, backup: Backup, dir: &Path) -> Result<()> {
         let queue = self.queue.clone();
         let signs_of_life = self.shared.tasks.runtime.spawn(async move {
             loop {
@@ -76,9 +76,12 @@ impl Sender {
             }
         });
 
-        let result = store.backup(dir);
+        let runtime = &self.shared.tasks.runtime;
+        let result = runtime
+            .block_on(self.shared.wait_for_backup(&backup))
+            .and_then(|()| Ok(backup.write(dir)?));
         signs_of_life.abort();
-        Ok(result?)
+        result
     }
 
     fn send_files(&self, dir: &Path) -> Result<()> {

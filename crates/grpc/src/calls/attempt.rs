@@ -306,7 +306,6 @@ impl Call {
 #[cfg(test)]
 mod tests {
     use raft_rocks::{RaftMachineStorage, StoreOptions};
-    use raft_rocks_node::DataLocation;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -320,7 +319,7 @@ mod tests {
     fn call_without_thread() -> Call {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default()).unwrap();
-        let backups = Backups::new(dir.path(), DataLocation::Memory);
+        let backups = Backups::new(dir.path());
         let options = Options::new("127.0.0.1:1");
         let shared = Shared::new(options, &storage, backups, CancellationToken::new()).unwrap();
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_rocks::RaftStore;
 use raft_rocks::raft::INVALID_ID;
+use raft_rocks_node::Backup;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::Call;
@@ -132,13 +132,14 @@ impl Call {
     pub(crate) async fn backup(&self, dir: PathBuf) -> Result<()> {
         let backups = &self.shared.store.backups;
         let turn = self.wait("an earlier backup", backups.take_turn()).await?;
-        let store = self.store_for_backup().await?;
+        let backup = self.begin_backup().await?;
+        self.shared.wait_for_backup(&backup).await?;
 
         let writing = self.shared.tasks.runtime.spawn_blocking(move || {
-            let result = store.backup(dir);
+            let result = backup.write(dir);
 
             // The stop of the node waits for the turn, and then expects the store to be closed.
-            drop(store);
+            drop(backup);
             drop(turn);
             result
         });
@@ -148,12 +149,13 @@ impl Call {
         }
     }
 
-    /// Returns the store once it has all acknowledged commands.
-    pub(crate) async fn store_for_backup(&self) -> Result<RaftStore> {
-        self.shared.store.backups.check_is_possible()?;
+    /// Begins a backup once the node has all acknowledged commands.
+    pub(crate) async fn begin_backup(&self) -> Result<Backup> {
         self.query(Consistency::Linearizable, Arc::new(Barrier))
             .await?;
-        Ok(self.shared.storage()?.store().clone())
+
+        let begun = self.on_thread(|reply| Task::BeginBackup { reply }).await;
+        begun.map_err(Error::without_effect)
     }
 
     /// Waits for a snapshot of the current state, and returns its index.

@@ -107,11 +107,11 @@ impl Admin for AdminService {
         let turn = self.shared.store.backups.take_turn();
         let outgoing = call.wait("an earlier backup", turn).await?;
 
-        let store = call.store_for_backup().await?;
+        let backup = call.begin_backup().await?;
 
         // A node that has lagged knows only now whether the caller was removed.
         check_operator(&self.shared, &request)?;
-        Ok(Response::new(sender::send(&self.shared, store, outgoing)))
+        Ok(Response::new(sender::send(&self.shared, backup, outgoing)))
     }
 
     async fn scrub(&self, request: Request<Empty>) -> RpcResult<Empty> {

@@ -190,6 +190,7 @@ impl<M: Machine> EventLoop<M> {
                     reply,
                 } => self.requests.start_query(node, consistency, query, reply),
                 Task::Snapshot { reply } => self.requests.start_snapshot(node, reply),
+                Task::BeginBackup { reply } => reply.send(Ok(node.begin_backup())),
                 #[cfg(feature = "testing")]
                 Task::Compact { reply } => {
                     node.compact_all()?;

@@ -16,7 +16,7 @@ const HALF_LIFE: Duration = Duration::from_millis(100);
 
 pub(super) type TimedNode<M> = DurableNode<Timed<M>>;
 
-/// Measures the time of each `apply`, and adds the index to its output.
+/// Measures the time of each `apply` and of the end of its batch, and adds the index to its output.
 ///
 /// Once the node has stopped, a restore, a snapshot or a replay fails instead of delaying the end
 /// of the thread. The next start repeats that work, as after a crash. No caller sees the failure,
@@ -81,6 +81,13 @@ impl<M: StateMachine> StateMachine for Timed<M> {
 
         let index = context.index();
         Ok(Applied { index, output })
+    }
+
+    fn end_batch(&mut self, context: &Context) -> MachineResult<()> {
+        let started = Instant::now();
+        self.machine.end_batch(context)?;
+        self.recent_seconds += started.elapsed().as_secs_f64();
+        Ok(())
     }
 
     fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {

@@ -1,11 +1,9 @@
 //! Backups of running nodes.
 
-use std::io::{Read, Write};
 use std::path::Path;
 
 use raft_rocks::RaftStore;
 use raft_rocks_grpc::{AdminClient, BackupProgress, ErrorKind, Node, Party};
-use raft_rocks_node::{Context, DataLocation, MachineResult, StateMachine};
 use raft_rocks_testkit::{scratch, until};
 use tokio::sync::Notify;
 
@@ -14,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::machine::{Counter, count};
 use crate::operator::noise;
 use crate::proxy::{Proxy, Relay};
-use crate::steady::{SHORT, assert_fails, begin, single, steady, steady_of};
+use crate::steady::{SHORT, assert_fails, begin, single, steady};
 
 const STAGING_DIR: &str = "outgoing-backup";
 
@@ -92,39 +90,6 @@ async fn empty_node_refuses_a_backup() {
         reason,
     );
     assert!(is_empty(root.path()));
-}
-
-#[derive(Default)]
-struct External;
-
-impl StateMachine for External {
-    type Output = ();
-
-    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn location(&self) -> DataLocation {
-        DataLocation::External { applied_index: 0 }
-    }
-}
-
-#[tokio::test]
-async fn machine_with_external_data_refuses_a_backup() {
-    let cluster = steady_of::<External>(1).formed().await;
-    let root = scratch().unwrap();
-
-    let result = cluster.node(1).backup(&root).await;
-
-    assert_fails(result, ErrorKind::InvalidInput, "outside of the store");
 }
 
 #[tokio::test]

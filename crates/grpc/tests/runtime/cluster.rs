@@ -21,7 +21,7 @@ pub fn prepared(size: u64) -> Cluster {
 pub fn prepared_of<M: Machine + Default>(size: u64) -> Cluster<M> {
     crate::logging::install();
 
-    let mut cluster = TestCluster::new_in(memory_dir(), size, M::default);
+    let mut cluster = TestCluster::new_in(memory_dir(), size, |_| M::default());
     customize(&mut cluster, |options| options);
     cluster
 }

@@ -50,6 +50,8 @@ fn examples() -> Vec<(Reason, &'static str)> {
         (Reason::NotLeader { leader: Some(2) }, NOTHING),
         (Reason::ProposerBusy { cause: "it has not caught up with the leader" }, NOTHING),
         (Reason::ProposerFull, NOTHING),
+        (Reason::BackupNotReady, NOTHING),
+        (Reason::BackupGivenUp, NOTHING),
         (Reason::CommandRejected { cause: text("expected KEY=VALUE") }, NOTHING),
         (Reason::LeaderBusy { cause: "an election or an earlier configuration change is incomplete" }, NOTHING),
         (Reason::FollowersFull { nodes: vec![2, 3] }, NOTHING),

@@ -32,7 +32,7 @@ fn config(id: u64) -> NodeConfig {
 impl Cluster {
     /// Restarts node 1 so that its compactions keep at most `count` entries. Later starts of any
     /// node have the same limit.
-    fn keep_entries(&mut self, count: u64) {
+    pub(crate) fn keep_entries(&mut self, count: u64) {
         self.setup.config.kept_entries = Some(count);
         self.start(1, Node::restart).unwrap();
     }

@@ -22,6 +22,7 @@ mod digests;
 mod divergence;
 mod elections;
 mod envelopes;
+mod external_data;
 mod failovers;
 mod flow;
 mod forced_clusters;

@@ -25,6 +25,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
     /// compared. The check applies `commands` in one run, and compares the outputs, the views and
     /// all rows in the machine's column families with those of:
     /// - a second run, which finds an `apply` that is not deterministic;
+    /// - runs with longer batches, which find a dependence on their [ends](StateMachine::end_batch);
     /// - a restart with data in the store, which finds a missing [`reload`](StateMachine::reload);
     /// - a restore over the initial state, which finds an incomplete snapshot;
     /// - a restore over older states, which finds a restore that keeps old data;
@@ -78,6 +79,11 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
         let second_run = check.new_run()?;
         check.finish_and_compare(second_run, "a second run", DETERMINISM)?;
 
+        for batch_len in [2, 3, 7, commands.len().max(1)] {
+            let run = format!("a run with batches of {batch_len} commands");
+            check.compare_in_batches(check.new_run()?, batch_len, &run, BATCHES)?;
+        }
+
         // Interrupt a run after every `stride` commands, and after the last one.
         let stride = commands.len().div_ceil(INTERRUPTIONS_MAX);
         let mut count = 0;
@@ -97,6 +103,10 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
 /// The remedy for a machine whose second run differs from its first.
 const DETERMINISM: &str =
     "let apply and the view depend on no clock, random number or order of a HashMap";
+
+/// The remedy for a machine whose results differ with its batches.
+const BATCHES: &str = "let apply see the earlier commands of its batch, and let end_batch only \
+                       make their changes visible to others";
 
 /// A path in the system's temporary directory, whose contents the drop deletes.
 struct ScratchDir(PathBuf);
@@ -243,44 +253,61 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
 
     /// Applies the commands that the tester has not applied yet, and fails at the first view, row
     /// or output that differs from the first run. `run` and `remedy` are texts for that error.
-    fn finish_and_compare(
+    fn finish_and_compare(&self, tester: MachineTester<M>, run: &str, remedy: &str) -> Result<()> {
+        self.compare_in_batches(tester, 1, run, remedy)
+    }
+
+    /// Does the same with batches of this length. The views and rows count only between them.
+    fn compare_in_batches(
         &self,
         mut tester: MachineTester<M>,
+        batch_len: usize,
         run: &str,
         remedy: &str,
     ) -> Result<()> {
-        let differs = |subject: String, found: &dyn Debug, expected: &dyn Debug| {
-            let reason =
-                format!("in {run}, {subject} is {found:?} instead of {expected:?}; {remedy}");
-            Err(Error::invalid("machine", reason))
-        };
+        let differs =
+            |difference| Error::invalid("machine", format!("in {run}, {difference}; {remedy}"));
 
-        for (count, expected) in self.views.iter().enumerate().skip(tester.index as usize) {
-            let view = self.view_of(&mut tester)?;
-            if view != *expected {
-                return differs(format!("the view after command {count}"), &view, expected);
+        let remaining = self
+            .commands
+            .get(tester.index as usize..)
+            .unwrap_or_default();
+        let mut batches = remaining.chunks(batch_len);
+        loop {
+            if let Some(difference) = self.state_difference(&mut tester)? {
+                return Err(differs(difference));
             }
+            let Some(batch) = batches.next() else {
+                return Ok(());
+            };
 
-            if let Some(expected) = self.rows.get(count)
-                && let Some(difference) = row_difference(&self.read_rows()?, expected)
-            {
-                let reason = format!("in {run}, after command {count}, {difference}; {remedy}");
-                return Err(Error::invalid("machine", reason));
-            }
-
-            if let Some((command, expected)) = self.commands.get(count).zip(self.outputs.get(count))
-            {
-                let output = tester.apply(command)?;
-                if output != *expected {
-                    return differs(
-                        format!("the output of command {}", count + 1),
-                        &output,
-                        expected,
-                    );
+            let expected = (1..).zip(&self.outputs).skip(tester.index as usize);
+            for (output, (number, expected)) in tester.apply_batch(batch)?.iter().zip(expected) {
+                if output != expected {
+                    return Err(differs(format!(
+                        "the output of command {number} is {output:?} instead of {expected:?}"
+                    )));
                 }
             }
         }
-        Ok(())
+    }
+
+    /// Describes how the tester's view or rows differ from those of the first run at its index.
+    fn state_difference(&self, tester: &mut MachineTester<M>) -> Result<Option<String>> {
+        let count = tester.index as usize;
+        let Some((expected, rows)) = self.views.get(count).zip(self.rows.get(count)) else {
+            return Ok(None);
+        };
+
+        let view = self.view_of(tester)?;
+        if view != *expected {
+            return Ok(Some(format!(
+                "the view after command {count} is {view:?} instead of {expected:?}"
+            )));
+        }
+
+        let difference = row_difference(&self.read_rows()?, rows);
+        Ok(difference.map(|difference| format!("after command {count}, {difference}")))
     }
 
     /// Checks a restart with data in the store. With data in memory, a restart is a restore.

@@ -43,8 +43,9 @@ pub enum Place {
     /// In the store, with the snapshots of a `RowMachine`, which have no ballast. No other place
     /// can restore these, so all nodes of a cluster must use this one.
     Rows,
-    /// A file outside the store. The machine writes it at each `sync`, and otherwise only at every
-    /// third index, so a stop can lose the latest commands.
+    /// A file outside the store. The machine writes it at each `sync`, and otherwise only at the end
+    /// of a batch whose index is a multiple of three. A stop thus loses the open batch, and often
+    /// earlier ones.
     File,
     /// Like `File`, but the machine cannot sync on request.
     UnsyncedFile,
@@ -90,6 +91,8 @@ pub struct Machine {
     file: PathBuf,
     /// The index of the last command or snapshot.
     pub index: u64,
+    /// Whether a command awaits the end of its batch.
+    pub has_open_batch: bool,
     counters: Counters,
     ballast: fn(u64) -> u64,
     /// The ballast in all snapshots since the start.
@@ -116,6 +119,7 @@ impl Machine {
             place,
             file,
             index,
+            has_open_batch: false,
             counters,
             ballast,
             snapshot_bytes: Cell::new(0),
@@ -173,6 +177,7 @@ impl Machine {
         (self.on_change)(index);
         self.index = index;
         if matches!(self.place, Place::File | Place::UnsyncedFile)
+            && !self.has_open_batch
             && (syncs || index.is_multiple_of(3))
         {
             fs::write(
@@ -236,11 +241,23 @@ impl StateMachine for Machine {
             self.counters[name]
         };
         self.extra_changes.get()(context);
+        self.has_open_batch = true;
         self.changed(context.index(), false);
         Ok((self.index, count))
     }
 
+    fn end_batch(&mut self, context: &Context) -> MachineResult<()> {
+        assert!(std::mem::take(&mut self.has_open_batch), "an empty batch");
+        assert_eq!(context.index(), self.index);
+
+        if matches!(self.place, Place::File | Place::UnsyncedFile) {
+            self.changed(self.index, false);
+        }
+        Ok(())
+    }
+
     fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
+        assert!(!self.has_open_batch);
         if self.place == Place::Rows {
             return CounterRows.snapshot(out, context);
         }
@@ -253,6 +270,7 @@ impl StateMachine for Machine {
     }
 
     fn freeze(&mut self, context: &Context) -> MachineResult<Option<FrozenState>> {
+        assert!(!self.has_open_batch);
         if !self.can_freeze {
             return Ok(None);
         }
@@ -277,6 +295,7 @@ impl StateMachine for Machine {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        assert!(!self.has_open_batch);
         if self.place == Place::Rows {
             return CounterRows.restore(snapshot, context);
         }
@@ -314,6 +333,7 @@ impl StateMachine for Machine {
     }
 
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
+        assert!(!self.has_open_batch);
         self.changed(index, self.place == Place::File);
         Ok(self.place == Place::File)
     }

@@ -401,6 +401,11 @@ impl Member {
                 history.check_role(running.raw());
                 History::check_own_copy(running.raw());
                 if let Running::Durable(node, _) = running {
+                    assert!(
+                        !node.machine().has_open_batch,
+                        "node {} has returned its outcomes before the end of their batch",
+                        self.id
+                    );
                     history.check_membership_data(self.id, applied, node.membership_data());
                 }
                 if self.checked_index.replace(applied) != Some(applied) {

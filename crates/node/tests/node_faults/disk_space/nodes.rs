@@ -525,3 +525,27 @@ fn absent_member_loses_its_entries_if_a_snapshot_does_not_fit() {
         assert!(cluster.node(1).status().first_index > missed_index);
     });
 }
+
+/// The hold of a backup would let the log fill the disk.
+#[test]
+fn backup_of_external_data_fails_instead_of_the_writes() {
+    let new_disk = || Disk::tmpfs(scaled(2048 * MIB));
+    run_rounds("nodes", new_disk, |disk, _| {
+        let mut cluster = Cluster::empty(Setup::scaled(Place::File, |_| 0), None);
+        cluster.member(1).dir = disk.store();
+        cluster.bootstrap(1);
+        let backup = cluster.node(1).begin_backup();
+        cluster.wait_seconds(1);
+        assert!(backup.is_ready().unwrap());
+
+        while backup.is_ready().is_ok() {
+            let count = cluster.count(1);
+            cluster.run(1, Load::writes(256, scaled(MIB)));
+            assert!(cluster.count(1) > count || backup.is_ready().is_err());
+        }
+
+        let dir = cluster.root.path().join("backup");
+        assert_refused(backup.write(&dir), StorageFull, "begin a new one");
+        assert!(!dir.exists());
+    });
+}
