@@ -1,0 +1,136 @@
+//! The example's machine, alone and in a test cluster.
+
+use std::cell::Cell;
+
+use raft_rocks_grpc::node::{MachineTester, StateMachine as _};
+use raft_rocks_grpc::testing::TestCluster;
+use raft_rocks_grpc::{Consistency, ErrorKind};
+use raft_rocks_testkit::scratch;
+use rusqlite::Connection;
+
+use crate::example::{Command, Database, FILE};
+use crate::{add_note, add_user, encode, tables};
+
+fn delete_user(name: &str) -> Vec<u8> {
+    encode(&Command::DeleteUser { name: name.into() })
+}
+
+#[test]
+fn replicas_agree_whatever_their_batches_and_restores() {
+    let commands = [
+        add_user("ada"),
+        add_note("bob", "no such user"),
+        add_user("bob"),
+        add_note("ada", "first"),
+        add_user("ada"),
+        delete_user("ada"),
+        delete_user("bob"),
+        add_note("ada", "second"),
+    ];
+
+    let root = scratch().unwrap();
+    let count = Cell::new(0);
+    let new_database = || {
+        count.update(|count| count + 1);
+        Database::open(&root.path().join(count.get().to_string())).unwrap()
+    };
+
+    MachineTester::check(new_database, &commands, |database, context| {
+        let mut rows = Vec::new();
+        database.snapshot(&mut rows, context)?;
+        Ok(String::from_utf8(rows)?)
+    })
+    .unwrap();
+}
+
+#[test]
+fn violation_is_an_output_and_leaves_the_rest_of_its_batch() {
+    let dir = scratch().unwrap();
+    let mut tester = MachineTester::new(Database::open(dir.path()).unwrap());
+
+    let batch = [
+        add_user("ada"),
+        add_note("ada", "x"),
+        add_user("ada"),
+        delete_user("ada"),
+    ];
+    let outputs = tester.apply_batch(&batch).unwrap();
+
+    let successes = Vec::from_iter(outputs.iter().map(Result::is_ok));
+    assert_eq!(successes, [true, true, false, false]);
+    assert_eq!(
+        tables(dir.path()),
+        r#"{"User":"ada"}{"Note":[1,"ada","x"]}"#
+    );
+
+    let location = Database::open(dir.path()).unwrap().location();
+    assert_eq!(format!("{location:?}"), "External { applied_index: 4 }");
+}
+
+/// SQLite syncs only a commit that writes to its WAL.
+#[test]
+fn sync_writes_even_if_the_index_is_recorded_already() {
+    let dir = scratch().unwrap();
+    let mut database = Database::open(dir.path()).unwrap();
+    let wal = dir.path().join(format!("{FILE}-wal"));
+    let wal_bytes = || wal.metadata().unwrap().len();
+
+    database.sync(7).unwrap();
+    let earlier_bytes = wal_bytes();
+    database.sync(7).unwrap();
+
+    assert!(wal_bytes() > earlier_bytes);
+}
+
+fn new_cluster() -> TestCluster<Database> {
+    TestCluster::new(3, |dir| Database::open(dir).unwrap())
+}
+
+#[tokio::test]
+async fn database_in_the_directory_shares_the_fate_of_its_store() {
+    let mut cluster = new_cluster().formed().await;
+    cluster
+        .node(3)
+        .propose(add_user("ada"))
+        .await
+        .unwrap()
+        .unwrap();
+    cluster.force_snapshot().await;
+
+    cluster.restart(2).await;
+    cluster.wipe(3).await;
+    cluster.start(3).await;
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+
+    for (number, node) in cluster.nodes() {
+        node.query(Consistency::Linearizable, |_, _| ())
+            .await
+            .unwrap();
+        assert_eq!(tables(&cluster.dir(*number)), r#"{"User":"ada"}"#);
+    }
+}
+
+/// The first case fails in `apply`, and the second one at the end of the batch.
+#[tokio::test]
+async fn local_error_stops_the_node_and_its_restart_applies_the_command() {
+    for table in ["users", "raft"] {
+        let mut cluster = new_cluster().formed().await;
+        let intruder = Connection::open(cluster.dir(3).join(FILE)).unwrap();
+        let rename =
+            |from, to| intruder.execute_batch(&format!("ALTER TABLE {from} RENAME TO {to}"));
+        rename(table, "hidden").unwrap();
+
+        let node = cluster.take(3);
+        let error = node.propose(add_user("ada")).await.unwrap_err();
+        assert!(error.is_outcome_unknown(), "{error}");
+        assert_eq!(node.stopped().await.unwrap_err().kind(), ErrorKind::Failed);
+
+        rename("hidden", table).unwrap();
+        assert_eq!(tables(&cluster.dir(3)), "");
+        let node = cluster.start(3).await;
+        node.query(Consistency::Linearizable, |_, _| ())
+            .await
+            .unwrap();
+        assert_eq!(tables(&cluster.dir(3)), r#"{"User":"ada"}"#);
+    }
+}
