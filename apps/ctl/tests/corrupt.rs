@@ -529,7 +529,7 @@ fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
     assert!(
         on(&store, &["doctor"])
             .stdout
-            .starts_with("The node can start")
+            .starts_with("The store opens")
     );
     assert_eq!(on(&store, &["repair", "--yes"]).code, 0);
     let opened = open(&store);

@@ -179,7 +179,7 @@ fn node_without_its_last_entry_is_replaced() {
     assert!(
         doctor
             .stdout
-            .contains("1. if the other members have a leader, replace"),
+            .contains("1. start the other members, and once they have a leader, replace"),
         "{doctor}"
     );
 }

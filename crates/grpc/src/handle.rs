@@ -307,7 +307,8 @@ impl<M> Node<M> {
 
     /// Succeeds if the cluster can do without the member `number`: the other voters that answer
     /// now, have caught up and have disk space are a majority, in both halves of a joint
-    /// configuration. That member need not run, and any member can be asked.
+    /// configuration. A voter with known corruption does not count. That member need not run, and
+    /// any member can be asked.
     ///
     /// **This is advice at one moment, not a lock.** Two callers can both get a success, and a node
     /// that is about to end still answers. So stop one node at a time, and wait until its new
@@ -316,8 +317,9 @@ impl<M> Node<M> {
     /// The call makes one attempt, for which the leader takes at most an election timeout.
     ///
     /// # Errors
-    /// - [`ErrorKind::Unavailable`]: the member is needed, or no leader has answered. The text names
-    ///   the voters that are missing, behind or full. One or two voters can never spare one.
+    /// - [`ErrorKind::Unavailable`]: the member is needed, or no leader has answered. The text
+    ///   names the voters that are missing, behind, full or corrupt. One or two voters can never
+    ///   spare one.
     /// - [`ErrorKind::InvalidInput`]: no member has had this number.
     /// - [`ErrorKind::Stopped`]: this node has stopped.
     pub async fn check_ok_to_stop(&self, number: u64) -> Result<()> {
@@ -439,8 +441,9 @@ impl<M> Node<M> {
         self.call().remove(number).await
     }
 
-    /// [Removes](Self::remove) this node, which then stops with [`ErrorKind::Removed`]. Its commands
-    /// in progress first get an election timeout to end, unlike at a removal by another member.
+    /// [Removes](Self::remove) this node, which then stops with [`ErrorKind::Removed`]. Its
+    /// commands in progress first get an election timeout to end, unlike at a removal by another
+    /// member.
     ///
     /// # Errors
     /// As `remove`.
@@ -511,7 +514,8 @@ impl<M> Node<M> {
     /// Waits until the node has stopped and closed its store. Returns `Ok` after a requested stop.
     ///
     /// # Errors
-    /// - [`ErrorKind::Removed`], [`ErrorKind::Replaced`]: it is no member anymore. Do not restart it.
+    /// - [`ErrorKind::Removed`], [`ErrorKind::Replaced`]: it is no member anymore. Do not restart
+    ///   it.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: its store or its machine has failed.
     pub async fn stopped(&self) -> Result<()> {
         self.lifecycle.ended().await

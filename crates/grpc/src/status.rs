@@ -24,6 +24,8 @@ pub struct Status {
     pub leading_term: Option<u64>,
     /// The members that this node knows, in the order of their joins.
     pub members: Vec<Member>,
+    /// The numbers whose removal this node knows of, and that were not invited again.
+    pub removed_numbers: Vec<u64>,
     /// The role and the indexes, once the node runs as a member. Its ids are
     /// [Raft ids](Member::raft_id), not numbers.
     pub raft: Option<raft_rocks_node::Status>,

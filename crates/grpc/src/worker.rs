@@ -173,8 +173,8 @@ fn with_corruption_advice(error: Error) -> Error {
         .is_some_and(|error| error.is_divergence());
     if is_divergence {
         return error.with_remedy(
-            "keep the directory under another name, and start again; the node then copies the \
-             other members' data, without any writes that only this store has",
+            "keep the directory under another name, and start again; once the other members have \
+             a leader, the node copies their data, without any writes that only this store has",
         );
     }
 

@@ -12,12 +12,13 @@ use crate::output;
 
 const REPAIR: &str =
     "repair the store (`raft-rocks-ctl repair STORE --yes`); no acknowledged data is lost";
-const REPLACE_GRPC: &str = "if the other members have a leader, replace the store: move its \
-    directory aside, and start the node again; the cluster loses only writes that no other member has";
+const REPLACE_GRPC: &str = "start the other members, and once they have a leader, replace the store: \
+    move its directory aside, and start the node again; the cluster loses only writes that no other \
+    member has";
 /// A store that does not open may belong to raft-rocks-grpc too.
-const REPLACE: &str = "if the other members have a leader, replace the node, which loses nothing: \
-    with raft-rocks-grpc, move the directory aside and start again; otherwise remove the node from \
-    the cluster, and add a learner with a new id and an empty directory";
+const REPLACE: &str = "start the other members, and once they have a leader, replace the node: with \
+    raft-rocks-grpc, move the directory aside and start again; otherwise remove the node from the \
+    cluster, and add a learner with a new id and an empty directory";
 const BACKUP: &str = "if the whole cluster is lost, restore a backup (`raft-rocks-ctl restore BACKUP \
     DIR`) and force a new cluster on it; this loses all writes since the backup";
 const COPY_ENTRIES: &str = "copy the entries from a running node of the cluster \
@@ -45,6 +46,10 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
 
 fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     let Diagnosis { findings, plan, .. } = diagnosis;
+    if let Some(cluster) = &diagnosis.grpc_cluster {
+        outln!("The store belongs to the cluster {cluster}.");
+    }
+
     if let Some(refusal) = &diagnosis.restart_refusal {
         let reason = &refusal.text;
         outln!("The store is not corrupt, but its node cannot restart: {reason}.");
@@ -62,7 +67,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     }
 
     if diagnosis.opens {
-        outln!("The node can start, but the store is corrupt.");
+        outln!("The store opens, but is corrupt. Its node stops when it needs the corrupt data.");
     } else {
         outln!("The node cannot start on this store.");
     }
@@ -100,9 +105,10 @@ fn choices(diagnosis: &Diagnosis) -> Vec<String> {
     match (&diagnosis.restart_refusal, &diagnosis.grpc_cluster) {
         (Some(refusal), Some(cluster)) if refusal.needs_remedy => {
             let force = format!(
-                "only if the majority is lost for good, or this store has the history to keep: stop \
-                 all nodes, and start this one with the option force_new_cluster {cluster}/NUMBER, \
-                 where NUMBER is its own; this loses all writes that this store lacks"
+                "only if the majority is lost for good: stop all nodes, and start the one with the \
+                 data to keep, usually the most recent one and not this one, with the option \
+                 force_new_cluster {cluster}/NUMBER, where NUMBER is its own; this loses all writes \
+                 that its store lacks"
             );
             vec![REPLACE_GRPC.to_owned(), force]
         }

@@ -106,7 +106,9 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
     let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
     let Some(member) = view.find(&args.member)? else {
-        return confirm_removal(common, &node, view.number_of(&args.member)?).await;
+        let id = view.number_of(&args.member)?;
+        let was_removed = view.status.removed_numbers.contains(&id);
+        return remove_unlisted(common, &node, id, was_removed).await;
     };
     let id = &member.number;
     let address = &member.address;
@@ -130,12 +132,22 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
     )
 }
 
-/// Succeeds if a number without a member was removed. The leader refuses one that never existed.
-async fn confirm_removal(common: &Common, node: &Connection, id: u64) -> Result<()> {
+/// Removes a number that the node does not list, because it was removed already or the node lags.
+/// The leader refuses one that never existed.
+async fn remove_unlisted(
+    common: &Common,
+    node: &Connection,
+    id: u64,
+    was_removed: bool,
+) -> Result<()> {
     node.client.remove(id).await?;
 
-    let document = json!({ "id": id, "removed": true, "changed": false });
-    let line = format!("node {id} was removed already; nothing has changed");
+    let line = if was_removed {
+        format!("node {id} was removed already; nothing has changed")
+    } else {
+        format!("node {id} has left the cluster")
+    };
+    let document = json!({ "id": id, "removed": true, "changed": !was_removed });
     report(common, &document, &line)
 }
 

@@ -28,7 +28,10 @@ impl View {
                     "the node has a new address; run `confirm-move` if its original is gone"
                 }
                 Phase::Stopped => "the node has stopped; its log has the cause",
-                _ => "the node has no cluster yet; run `init` for a new one, or `add` on a member",
+                _ => {
+                    "the node has no cluster yet, and its log says what it waits for; run `init` only \
+                     at the first start of a cluster, and never after a loss of volumes"
+                }
             }));
         };
 

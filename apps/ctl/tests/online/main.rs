@@ -250,6 +250,7 @@ async fn doctor_advises_in_the_words_of_the_runtime() {
         "{doctor}"
     );
     assert!(last.contains("loses all writes"), "{doctor}");
+    assert!(last.contains("the most recent one"), "{doctor}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -374,6 +375,28 @@ async fn transfer_and_remove_wait_for_effect() {
     let output = ask(&cluster, last, &["remove", &last.to_string()]).await;
     assert_eq!(output.code, REFUSED, "the only voter: {output}");
     shut_down(cluster).await;
+}
+
+/// Regression: the tool removed a member that the asked node did not know yet, and denied that.
+#[tokio::test(flavor = "multi_thread")]
+async fn remove_at_a_lagging_node_reports_its_effect() {
+    let mut cluster = cluster_of(3).await;
+    cluster.isolate(3);
+    until_running(&cluster.start(4).await).await;
+
+    let output = ask(&cluster, 3, &["members"]).await;
+    assert!(line_of(&output, 4).is_none(), "{output}");
+
+    let address = cluster.address(3);
+    let removal = ask_at(&address, &["remove", "4", "--json"]);
+    let healing = async {
+        // This gives the first command the time to read the outdated status.
+        ask(&cluster, 3, &["members"]).await;
+        cluster.heal();
+    };
+    let (output, ()) = tokio::join!(removal, healing);
+
+    assert_eq!(assert_success(&output).json()["changed"], true);
 }
 
 /// Both members publish loopback for their clients, as they may on different machines.

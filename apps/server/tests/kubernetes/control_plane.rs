@@ -100,7 +100,7 @@ impl ControlPlane {
     }
 
     fn try_run(&self, script: &str) -> Output {
-        let ctl = r#"ctl() { kubectl exec db-1 -- raft-rocks-ctl "$@"; }"#;
+        let ctl = r#"ctl() { kubectl exec "db-${ASK:-1}" -- raft-rocks-ctl "$@"; }"#;
         self.shell(&format!("{ctl}\n{script}")).output().unwrap()
     }
 

@@ -131,9 +131,7 @@ impl Operator {
         self.plane.run("kubectl set image statefulset/db db=db:3");
         self.plane.run("kubectl set env statefulset/db HOLD=1");
 
-        let refusal = self
-            .plane
-            .refusal("kubectl exec db-2 -- raft-rocks-ctl ok-to-stop 3");
+        let refusal = self.plane.refusal("ASK=2; ctl ok-to-stop 3");
         assert!(refusal.contains("node 1"), "{refusal}");
         let refusal = self.plane.refusal(&eviction("db-3"));
         assert!(refusal.contains("disruption budget"), "{refusal}");
@@ -173,7 +171,7 @@ impl Operator {
         self.plane.run("ctl ok-to-stop 2 --wait");
         self.hold(2);
         self.plane
-            .run("kubectl exec -i db-2 -- mv /mnt/data/store /mnt/data/old");
+            .run("kubectl exec -i db-2 -- mv -T /mnt/data/store /mnt/data/old-$(date +%s)");
         self.release(2);
         self.wait_for_voters(3);
     }
@@ -253,13 +251,13 @@ impl Operator {
         self.hold(1);
 
         let advice = self.plane.run(
-            "kubectl exec -i db-1 -- mv /mnt/data/store /mnt/data/empty || true
+            "kubectl exec -i db-1 -- mv -T /mnt/data/store /mnt/data/old-$(date +%s) || true
              tar -c backup | kubectl exec -i db-1 -- tar -x -C /mnt/data
              kubectl exec -i db-1 -- raft-rocks-ctl restore /mnt/data/backup /mnt/data/store
              kubectl exec -i db-1 -- raft-rocks-ctl doctor /mnt/data/store",
         );
-        let (_, value) = advice.split_once("force_new_cluster ").unwrap();
-        let (cluster, _) = value.split_once('/').unwrap();
+        let (_, value) = advice.split_once("belongs to the cluster ").unwrap();
+        let (cluster, _) = value.split_once('.').unwrap();
 
         self.plane
             .run(&format!("{SET} RAFT_ROCKS_FORCE_NEW_CLUSTER={cluster}/1"));

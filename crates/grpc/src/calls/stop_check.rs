@@ -94,6 +94,9 @@ pub(crate) async fn check_is_fit(call: &Call) -> Result<()> {
         "it has no copy of the state".to_owned()
     } else if shared.intake.is_draining() {
         "it is stopping".to_owned()
+    } else if view.is_corrupt {
+        // It stops as soon as it needs the corrupt data, for example for a snapshot.
+        "its store is corrupt".to_owned()
     } else if view.is_disk_full() {
         "its disk is full".to_owned()
     } else if let Some(reason) = shared.hang_reason() {

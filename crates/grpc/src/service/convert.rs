@@ -31,6 +31,7 @@ pub(super) fn status_response(status: Status) -> proto::StatusResponse {
         raft: raft.map(raft_status),
         disk_wait_ms: status.disk_wait.as_millis() as u64,
         is_corrupt: status.is_corrupt,
+        removed_numbers: status.removed_numbers,
         clock_ms: unix_millis(SystemTime::now()),
         certificate_expiry_ms: status.certificate_expiry.map(unix_millis),
     }

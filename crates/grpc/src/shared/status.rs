@@ -41,6 +41,7 @@ impl Shared {
             leader: view.leader.and_then(|id| self.member(&view, id)),
             leading_term: view.leading_term,
             members: Vec::from_iter(ids.filter_map(|id| self.member(&view, id))),
+            removed_numbers: view.table.retired_numbers.clone(),
             disk_wait: self.disk_wait(&view),
             is_corrupt: view.is_corrupt,
             certificate_expiry: self.options.tls.as_ref().map(|tls| tls.validity().end),

@@ -84,7 +84,8 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         return Err(Error::invalid(format!(
             "the store is a restored backup, or was repaired with a loss, and can lack votes; if \
              the other members have a leader, move the directory aside and start again; if the \
-             cluster is lost, give up the writes that this store lacks, and {}",
+             cluster is lost and no node has later data, give up the writes that this store lacks, \
+             and {}",
             membership.as_survivor(shared).advice()
         )));
     }

@@ -44,6 +44,14 @@ async fn query_of_a_corrupt_row_fails_and_the_node_reports_it() {
     assert_eq!(error.kind(), raft_rocks::ErrorKind::Corruption);
     wait_for(node, |status| status.is_corrupt).await;
     assert_fails(node.check_ready().await, ErrorKind::Unavailable, "corrupt");
+
+    let refusal = node.check_ok_to_stop(2).await;
+    assert_fails(
+        refusal,
+        ErrorKind::Unavailable,
+        "node 3: its store is corrupt",
+    );
+    node.check_ok_to_stop(3).await.unwrap();
 }
 
 #[tokio::test]
