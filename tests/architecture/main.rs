@@ -21,7 +21,7 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "catch_ups metrics memory error thread config format files rocks log storage tools",
+        "metrics memory error thread config format files rocks log storage catch_ups tools",
     ),
     (
         "crates/grpc/src",
