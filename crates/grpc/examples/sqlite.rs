@@ -11,6 +11,7 @@
 //!
 //! Then try `user ada`, `note ada hello`, `notes ada`, `delete ada` and `backup DIR`.
 
+use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -60,16 +61,23 @@ enum Row {
 /// Invariants:
 /// 1. Each transaction that changes the data also records its log index.
 /// 2. A transaction is open only from the first command of a batch to the end of that batch.
+/// 3. No other process changes the database from the open on, or `initial_index` could be outdated.
 pub(crate) struct Database {
     path: PathBuf,
     connection: Connection,
     /// The recorded index at the time of the open.
     initial_index: u64,
+    _lock: File,
 }
 
 impl Database {
     pub fn open(dir: &Path) -> MachineResult<Database> {
         std::fs::create_dir_all(dir)?;
+        let _lock = File::create(dir.join("data.lock"))?;
+        _lock
+            .try_lock()
+            .map_err(|error| format!("cannot lock {}: {error}; stop its node", dir.display()))?;
+
         let path = dir.join(FILE);
         let connection = Connection::open(&path)?;
         connection.execute_batch(SCHEMA)?;
@@ -78,6 +86,7 @@ impl Database {
             initial_index: applied_index(&connection)?,
             path,
             connection,
+            _lock,
         })
     }
 

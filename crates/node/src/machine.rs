@@ -156,7 +156,8 @@ pub enum DataLocation {
     /// If the data is behind the store at a start, the node rebuilds it from the stored snapshot
     /// and the log, or refuses it unchanged. A [backup](crate::DurableNode::begin_backup) has both.
     External {
-        /// The recorded index, or 0 in a new database. The node skips the commands up to it.
+        /// The recorded index, or 0 in a new database. The node skips the commands up to it. Lock
+        /// the database before you read it, because a former process may still be running.
         applied_index: u64,
     },
 }

@@ -63,6 +63,10 @@ fn violation_is_an_output_and_leaves_the_rest_of_its_batch() {
         r#"{"User":"ada"}{"Note":[1,"ada","x"]}"#
     );
 
+    // Regression: a second process read its index early, and repeated the first one's commands.
+    assert!(Database::open(dir.path()).is_err());
+
+    drop(tester);
     let location = Database::open(dir.path()).unwrap().location();
     assert_eq!(format!("{location:?}"), "External { applied_index: 4 }");
 }

@@ -549,3 +549,33 @@ fn backup_of_external_data_fails_instead_of_the_writes() {
         assert!(!dir.exists());
     });
 }
+
+/// Regression: the snapshot of a finished backup kept the disk full until a restart.
+#[test]
+fn full_node_deletes_the_snapshot_of_a_finished_backup() {
+    let new_disk = || Disk::tmpfs(scaled(2048 * MIB));
+    run_rounds("nodes", new_disk, |disk, _| {
+        let ballast = |count: u64| count.min(1) * scaled(256 * MIB);
+        let mut cluster = Cluster::empty(Setup::scaled(Place::File, ballast), None);
+        cluster.member(1).dir = disk.store();
+        cluster.bootstrap(1);
+        cluster.propose(1);
+        let backup = cluster.node(1).begin_backup();
+        cluster.node(1).request_snapshot();
+        cluster.wait_seconds(1);
+
+        leave_free(disk, scaled(128 * MIB));
+        cluster.wait_until(|cluster| cluster.node(1).status().is_disk_full);
+        cluster.wait_seconds(20);
+        assert!(backup.is_ready().unwrap());
+
+        drop(backup);
+        until_blocking("the deletion", || {
+            cluster.wait_seconds(1);
+            (cluster.node(1).status().snapshot_index == 0).then_some(())
+        });
+
+        cluster.start(1, Node::restart).unwrap();
+        assert_eq!(cluster.count(1), 1);
+    });
+}
