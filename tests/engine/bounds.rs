@@ -430,6 +430,11 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
         let batch = group.batch().append(&entries);
         batch.put(FAMILY, index.to_be_bytes(), "v").write().unwrap();
         compact_keeping(&group, 0);
+
+        // RocksDB's limit of the MANIFEST grows with the files that wait for a merge.
+        if index.is_multiple_of(20) {
+            settle(&store);
+        }
     }
 
     // The limit of 50 is far below the 400 files that one file per flush would leave.
