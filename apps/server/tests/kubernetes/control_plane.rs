@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use raft_rocks_server::testing::{command, exchange};
 use raft_rocks_testkit::{Process, until_blocking};
@@ -170,6 +171,11 @@ pub fn endpoints(service: &str) -> Vec<(String, String)> {
         }
     }
     ready
+}
+
+#[expect(clippy::disallowed_methods, reason = "the pace of a poll or a client")]
+pub fn pause(time: Duration) {
+    std::thread::sleep(time);
 }
 
 /// Returns a string of an object, or an empty one if it is missing.

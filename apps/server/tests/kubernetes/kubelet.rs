@@ -15,8 +15,7 @@ use std::time::{Duration, Instant};
 use raft_rocks_server::testing::{Process, Signal, command, exchange};
 use serde_json::{Value, json};
 
-use crate::control_plane::{CORE, endpoints, get, image, items, list, request, text};
-use crate::pause;
+use crate::control_plane::{CORE, endpoints, get, image, items, list, pause, request, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two starts of a container that exits.

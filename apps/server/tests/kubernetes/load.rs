@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use raft_rocks_server::testing::exchange;
 use raft_rocks_testkit::until_work_ends;
 
-use crate::control_plane::endpoints;
-use crate::pause;
+use crate::control_plane::{endpoints, pause};
 
 pub const WRITERS: usize = 4;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);

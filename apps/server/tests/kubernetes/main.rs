@@ -16,7 +16,7 @@ mod load;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use raft_rocks_testkit::until_work_ends;
 use serde_json::Value;
@@ -71,11 +71,6 @@ fn runbook_loses_no_acknowledged_write() {
         stop.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| resume_unwind(panic));
     });
-}
-
-#[expect(clippy::disallowed_methods, reason = "the pace of a poll or a client")]
-fn pause(time: Duration) {
-    thread::sleep(time);
 }
 
 struct Operator {
