@@ -31,7 +31,7 @@ const REFERENCE: &str = concat!(
 );
 
 /// The words of PromQL, and the names that Prometheus adds.
-const PROMQL: &str = "avg by histogram_quantile increase instance job label_values max \
+const PROMQL: &str = "and avg by histogram_quantile increase instance job label_values max \
     max_over_time on or rate sum time unless up";
 
 const ROWS: &str = "rows";
