@@ -83,7 +83,7 @@ pub(crate) struct Envelope {
     pub group: u64,
     pub message: Message,
     /// The data of a snapshot, whose message has only a reference: the end of the range, and then
-    /// each key and value. A real transport streams it over a connection of its own.
+    /// each key and value. A real transport streams it over a separate connection.
     pub snapshot: Option<SnapshotReader>,
 }
 

@@ -1,6 +1,6 @@
 //! Notices that the files of an open store were deleted, moved or replaced.
 //!
-//! Writes and syncs of a deleted file still succeed. Without this check, a store would go on
+//! Writes and syncs of a deleted file still succeed. Without this check, a store would keep
 //! acknowledging votes and entries that can no longer survive a restart.
 //!
 //! Invariants:

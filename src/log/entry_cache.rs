@@ -92,7 +92,7 @@ impl Chunk {
 /// A chunk and its age.
 struct CachedChunk {
     chunk: Chunk,
-    /// The bytes that the [`budget`] had counted before this chunk, which tell its age.
+    /// The bytes that the [`budget`] had counted before this chunk, which give its age.
     position: u64,
 }
 

@@ -250,7 +250,7 @@ struct ScrubWorker {
     position: PassPosition,
     /// The check of the group at the position, once it has begun.
     check: Option<LogCheck>,
-    /// The position of this pass's last failed read, which tells whether a failure is the second
+    /// The position of this pass's last failed read, which shows whether a failure is the second
     /// one there. A successful step does not reset it, because the second read of a snapshot file
     /// takes many steps to reach the same place.
     last_failure_at: Option<PassPosition>,
@@ -424,7 +424,7 @@ impl ScrubWorker {
         previous.as_ref() == Some(&self.position)
     }
 
-    /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the
+    /// Reads about [`STEP_BYTES`], and returns whether the pass continues. After an error, the
     /// position is that of the failed read.
     fn read(&mut self) -> Result<Pass> {
         if self.position.group.is_some() {

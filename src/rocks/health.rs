@@ -290,7 +290,7 @@ impl SstHealth {
         self.update_compactions(self.families.names().iter());
     }
 
-    /// Pauses or continues the compactions of the application's families. Running ones go on.
+    /// Pauses or continues the compactions of the application's families. Running ones finish.
     pub(super) fn pause_application(&self, is_paused: bool) {
         let was_paused = self.is_application_paused.swap(is_paused, Ordering::SeqCst);
         if was_paused != is_paused {

@@ -13,7 +13,7 @@ use crate::memory::BlockCache;
 /// index or the top level of it.
 const OPEN_FILES_MAX: usize = 512;
 
-/// The most families of an application that get compaction threads of their own.
+/// The most families of an application that get separate compaction threads.
 const FAMILIES_WITH_THREADS_MAX: usize = 8;
 
 /// The number of stores in this process that hold [`Resources`].

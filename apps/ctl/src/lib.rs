@@ -11,7 +11,8 @@
 //!
 //! All are off by default. The checks of a closed store are the same in every build.
 //!
-//! - `cluster`, which is the default, adds the commands for running clusters, `certs`, and `repair --from`.
+//! - `cluster`, which is the default, adds the commands for running clusters, `certs`, and
+//!   `repair --from`.
 //! - `raft-engine` adds `import raft-engine`.
 //! - `codecs` lets `import json` read a database with any compression.
 

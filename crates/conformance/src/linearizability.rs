@@ -3,7 +3,7 @@
 //!
 //! It uses the search of Wing and Gong with Lowe's memory of visited configurations ("Testing for
 //! linearizability", 2016). A history is linearizable if that of each key is (Herlihy and Wing,
-//! 1990), so each key has a search of its own.
+//! 1990), so each key has a separate search.
 
 use std::collections::HashSet;
 use std::hash::Hash;

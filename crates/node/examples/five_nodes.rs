@@ -164,7 +164,7 @@ impl Network {
     }
 }
 
-/// Runs each node on a thread of its own until `client` returns.
+/// Runs each node on a separate thread until `client` returns.
 fn run_cluster(nodes: &mut [Node], client: impl FnOnce(&Network) -> Result<()>) -> Result<()> {
     let mut network = Network(BTreeMap::new());
     let mut inboxes = Vec::new();

@@ -75,8 +75,8 @@ pub trait StateMachine {
     /// [`Context::index`], the index of the last one. The default does nothing.
     ///
     /// The node makes this call before it reports an output of the batch or its applied index,
-    /// before any other call of the machine, and before a reader can see the machine. Batches differ
-    /// between nodes, so neither the state nor an output may depend on where they end.
+    /// before any other call of the machine, and before a reader can see the machine. Batches
+    /// differ between nodes, so neither the state nor an output may depend on where they end.
     ///
     /// An error or a panic stops the node, and no command of the batch is reported as applied. A
     /// batch does not end after a failure of `apply`.
@@ -93,8 +93,8 @@ pub trait StateMachine {
     /// after further commands. After `None`, which is the default, the node calls `snapshot`.
     ///
     /// The node waits for this call, so it should share the data instead of copying it. The
-    /// function then runs on another thread while the node goes on. At most one runs at a time, and
-    /// its error or panic has the same effect as one in `snapshot`.
+    /// function then runs on another thread while the node continues. At most one runs at a time,
+    /// and its error or panic has the same effect as one in `snapshot`.
     ///
     /// If the node is dropped or receives a newer snapshot, the function's writes fail, and its
     /// result is ignored. The drop waits until the function has returned.

@@ -30,7 +30,7 @@ use crate::rocks::records::entries::read_extent;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 use crate::rocks::segments::{Layout, span_of};
 
-/// Moved entries get a segment of their own if they have at least a memtable's size divided by this
+/// Moved entries get a separate segment if they have at least a memtable's size divided by this
 /// number. They are likely to outlive new entries, so in a shared segment they would have to move
 /// again once the new entries are compacted.
 const SEPARATE_SEGMENT_DIVISOR: u64 = 16;
@@ -188,7 +188,7 @@ impl Db {
             .reserve_for_move(&self.wal, purpose, remaining_bytes)?;
 
         // Moved entries are likely to outlive new entries. If they are large enough, a seal before
-        // and after the move keeps them in a segment of their own.
+        // and after the move keeps them in a separate segment.
         let gets_separate_segment =
             remaining_bytes >= self.families.memtable_bytes_max() / SEPARATE_SEGMENT_DIVISOR;
 

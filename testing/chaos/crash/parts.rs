@@ -130,8 +130,8 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
     ]
 }
 
-/// Returns the parts that divide `images` between ext4 and xfs, those that add a quarter as many for
-/// a borrowed database, and their controls. `make cachecuts` selects them by the start of their
+/// Returns the parts that divide `images` between ext4 and xfs, those that add a quarter as many
+/// for a borrowed database, and their controls. `make cachecuts` selects them by the start of their
 /// names.
 fn volatile_cache(images: u64) -> Vec<Part> {
     const SYNCED: &str = "power_cut::volatile_cache::synced_writes_survive_loss_of_cache";

@@ -91,8 +91,8 @@ impl Load {
         acknowledged.len()
     }
 
-    /// Forgets the keys that the pod at `ip` lacks, if they were acknowledged after `since`. Returns
-    /// their number.
+    /// Forgets the keys that the pod at `ip` lacks, if they were acknowledged after `since`.
+    /// Returns their number.
     pub fn accept_loss(&self, ip: &str, since: Instant) -> usize {
         let read_time = Instant::now();
         let keys = keys_at(ip);

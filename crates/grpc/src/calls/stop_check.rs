@@ -1,7 +1,7 @@
 //! The check whether the cluster can do without a member.
 //!
-//! The leader's status would not be enough, because a voter that has just died counts as live for an
-//! election timeout. The leader therefore calls the roll: each other voter has to make a
+//! The leader's status would not be enough, because a voter that has just died counts as live for
+//! an election timeout. The leader therefore calls the roll: each other voter has to make a
 //! linearizable read, which proves that it runs, reaches the leader and has caught up.
 //!
 //! Invariants:

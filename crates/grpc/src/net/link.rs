@@ -230,7 +230,7 @@ impl Route {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let pings = IntervalStream::new(ticks).map(|_| Some(Kind::Ping(Empty {}).into()));
 
-        // `None` marks the end of the queue, after which the pings would go on.
+        // `None` marks the end of the queue, after which the pings would continue.
         let messages = UnboundedReceiverStream::new(queued).map(|(frame, _)| Some(frame));
         let frames = messages.chain(once(None)).merge(pings);
 

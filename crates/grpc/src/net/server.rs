@@ -42,7 +42,7 @@ pub(crate) async fn serve(
     tls: Option<Tls>,
     stop: CancellationToken,
 ) {
-    // Connections have tasks of their own, which must not outlive this function.
+    // Connections have separate tasks, which must not outlive this function.
     let abort = CancellationToken::new();
     let connections = BoundedIncoming::new(listener, CONNECTIONS_MAX, abort.clone());
     let _abort_on_return = abort.drop_guard();

@@ -9,7 +9,7 @@ use crate::net::budget::Budget;
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
 const BUDGET_BYTES: u32 = 16 << 20;
 
-/// Each kind of input has a budget of its own, so that no kind can crowd out another.
+/// Each kind of input has a separate budget, so that no kind can crowd out another.
 pub(crate) struct Intake {
     pub messages: Budget,
     pub commands: Budget,

@@ -160,7 +160,7 @@ impl<T> Requests<T> {
     }
 
     /// Returns a higher number than all earlier calls. Request ids and `ReadIndex` requests share
-    /// this counter, so their numbers tell which came first.
+    /// this counter, so their numbers show which came first.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -373,7 +373,7 @@ impl<T> Requests<T> {
 
     /// Ends the proposals up to the index of a received snapshot, and a configuration change that
     /// waits for the end of its joint configuration. Their outcome is `Unknown`, because the
-    /// snapshot does not tell whether they have succeeded.
+    /// snapshot does not show whether they have succeeded.
     pub(crate) fn skip_through(&mut self, snapshot_index: u64) {
         self.end_change(Outcome::Unknown);
         self.proposals.retain(|proposal| {

@@ -25,7 +25,8 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
     /// compared. The check applies `commands` in one run, and compares the outputs, the views and
     /// all rows in the machine's column families with those of:
     /// - a second run, which finds an `apply` that is not deterministic;
-    /// - runs with longer batches, which find a dependence on their [ends](StateMachine::end_batch);
+    /// - runs with longer batches, which find a dependence on their
+    ///   [ends](StateMachine::end_batch);
     /// - a restart with data in the store, which finds a missing [`reload`](StateMachine::reload);
     /// - a restore over the initial state, which finds an incomplete snapshot;
     /// - a restore over older states, which finds a restore that keeps old data;

@@ -43,9 +43,9 @@ pub enum Place {
     /// In the store, with the snapshots of a `RowMachine`, which have no ballast. No other place
     /// can restore these, so all nodes of a cluster must use this one.
     Rows,
-    /// A file outside the store. The machine writes it at each `sync`, and otherwise only at the end
-    /// of a batch whose index is a multiple of three. A stop thus loses the open batch, and often
-    /// earlier ones.
+    /// A file outside the store. The machine writes it at each `sync`, and otherwise only at the
+    /// end of a batch whose index is a multiple of three. A stop thus loses the open batch, and
+    /// often earlier ones.
     File,
     /// Like `File`, but the machine cannot sync on request.
     UnsyncedFile,
