@@ -106,9 +106,9 @@ fn choices(diagnosis: &Diagnosis) -> Vec<String> {
         (Some(refusal), Some(cluster)) if refusal.needs_remedy => {
             let force = format!(
                 "only if the majority is lost for good: stop all nodes, and start the one with the \
-                 data to keep, usually the most recent one and not this one, with the option \
-                 force_new_cluster {cluster}/NUMBER, where NUMBER is its own; this loses all writes \
-                 that its store lacks"
+                 data to keep, usually the most recent one, and this one only if it is all that is \
+                 left, with the option force_new_cluster {cluster}/NUMBER, where NUMBER is its own; \
+                 this loses all writes that its store lacks"
             );
             vec![REPLACE_GRPC.to_owned(), force]
         }

@@ -54,7 +54,8 @@ fn wrong_value_is_reported_after_its_interval_until_the_member_is_removed() {
 
     let lines = logging::lines(log::Level::Error, || run_to(&mut cluster, 33));
     assert_eq!(lines.len(), 1);
-    assert!(lines[0].contains("node 3 differs from node 1 in the changes of entries 18 to 33"));
+    let expected = "Raft id 3 differs from Raft id 1 in the changes of entries 18 to 33";
+    assert!(lines[0].contains(expected));
 
     // A further difference is logged only after a pause.
     add_changes(&mut cluster, 3, wrong_value_at::<65>);
