@@ -370,7 +370,8 @@ impl<M> Node<M> {
     /// [force a new cluster](Options::force_new_cluster).
     ///
     /// External data is in the backup as a snapshot and the entries after it, from which that start
-    /// rebuilds an empty database. The disk needs the space for this snapshot.
+    /// rebuilds an empty database. The disk needs twice the size of this snapshot, because the
+    /// store accepts entries only while it has the space for the next one.
     ///
     /// # Errors
     /// No backup was made after any error:
