@@ -48,6 +48,17 @@ fn backup_keeps_its_snapshot_and_entries_until_it_is_dropped() {
     assert_eq!(cluster.count(2), 25);
 }
 
+/// Regression: the node kept trying to store that snapshot, and each attempt filled its disk.
+#[test]
+fn abandoned_backup_causes_no_snapshot() {
+    let mut cluster = compacted();
+
+    drop(cluster.node(1).begin_backup());
+    cluster.wait_seconds(1);
+
+    assert_eq!(cluster.node(1).status().snapshot_index, 0);
+}
+
 /// Returns a sole voter with 11 commands, whose stored applied index is far beyond its snapshot.
 /// Between the two, a learner has come and gone, and another one has come.
 fn with_old_snapshot() -> Cluster {

@@ -550,6 +550,31 @@ fn backup_of_external_data_fails_instead_of_the_writes() {
     });
 }
 
+#[test]
+fn backup_fails_if_its_snapshot_does_not_fit_and_a_later_one_succeeds() {
+    let new_disk = || Disk::tmpfs(scaled(2048 * MIB));
+    run_rounds("nodes", new_disk, |disk, _| {
+        let ballast = |count| scaled(if count == 1 { 4096 * MIB } else { 0 });
+        let mut cluster = Cluster::empty(Setup::scaled(Place::File, ballast), None);
+        cluster.member(1).dir = disk.store();
+        cluster.setup.config.kept_entries = Some(0);
+        cluster.bootstrap(1);
+        cluster.propose(1);
+
+        let backup = cluster.node(1).begin_backup();
+        cluster.wait_until(|_| backup.is_ready().is_err());
+
+        // The state shrinks, so a retry fits although no space has returned.
+        cluster.propose(1);
+        cluster.wait_seconds(20);
+        assert_eq!(cluster.node(1).status().snapshot_index, 0);
+
+        let backup = cluster.node(1).begin_backup();
+        cluster.node(1).tick();
+        cluster.wait_until(|_| backup.is_ready().unwrap());
+    });
+}
+
 /// Regression: the snapshot of a finished backup kept the disk full until a restart.
 #[test]
 fn full_node_deletes_the_snapshot_of_a_finished_backup() {
