@@ -6,7 +6,7 @@ use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking, until_work_ends};
 
-use super::{MIB, fits, on_disks, on_disks_for, options};
+use super::{MIB, fits, free_mib, on_disks, on_disks_for, options};
 use crate::common::sizes::{is_full_size, scaled};
 use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
 
@@ -139,6 +139,12 @@ fn compactions_of_a_family_wait_while_its_copy_does_not_fit(effort: Effort) {
                 .unwrap();
             if index.is_multiple_of(64) {
                 raft_rocks_testkit::settle(store);
+
+                // RocksDB deletes the inputs of a compaction only after it has reported the end.
+                // Nothing would keep these writes from taking the remaining space meanwhile.
+                until_blocking("the deletion of the inputs", || {
+                    (free_mib(disk) >= scaled(64)).then_some(())
+                });
             }
         }
 
