@@ -103,7 +103,7 @@ fn split_at_link(text: &str) -> Option<(&str, &str, &str)> {
 /// has an empty target.
 fn is_left_out(target: &str) -> bool {
     let target = target.trim_start_matches("../");
-    target.is_empty() || target.starts_with("cluster/") || target.starts_with("bugs.md")
+    target.is_empty() || target.starts_with("cluster/")
 }
 
 fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
