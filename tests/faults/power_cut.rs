@@ -663,7 +663,7 @@ impl Disks {
     /// Cuts the power of at least one disk, and returns the disks that were cut.
     ///
     /// Unlike in a real power cut, a running sync can succeed on a disk that has just been cut,
-    /// although its data is lost (`findings/shutdown-keeps-acknowledging-syncs.sh`). A running
+    /// although its data is lost. ext4 and xfs of Linux 6.18 do that for new blocks. A running
     /// child would record such a sync of a WAL in the sync marker on the other disk, and the next
     /// open would report lost writes. The disk of the WALs therefore loses power first, or alone,
     /// only if the child is paused.

@@ -149,8 +149,8 @@ impl StateMachine for Database {
     }
 
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
-        // This commit syncs the whole WAL. SQLite would skip one that changes no byte, and with it
-        // the sync, so the counter has to grow.
+        // This commit syncs the whole WAL. SQLite 3.53 would skip one that changes no byte, and
+        // with it the sync, so the counter has to grow.
         self.connection.execute_batch("PRAGMA synchronous = FULL")?;
         self.execute("BEGIN IMMEDIATE", [])?;
         self.execute("UPDATE raft SET syncs = syncs + 1", [])?;

@@ -29,7 +29,8 @@ impl WalSwitch {
     const RECORD_OVERHEAD_BYTES: usize = 64;
 
     /// The most range deletions between two switches. They are limited because the first read after
-    /// a new one sorts all range deletions of the memtable again, at about 2 us for each.
+    /// a new one sorts all range deletions of the memtable again, at about 2 us for each. RocksDB
+    /// 11.8 does that even for a key that none of them covers, and sets no limit by default.
     pub(in crate::rocks) const RANGE_DELETIONS_MAX: u64 = 2048;
 
     /// Starts the counts at 0, and takes a share of the memory budget if the options have one.

@@ -175,7 +175,7 @@ impl Nemesis<'_> {
 
     fn cut_power(&mut self, victims: &[Arc<Member>]) -> Result<()> {
         // The kills come first, because a file system can report a sync as successful while it
-        // shuts down (findings/shutdown-keeps-acknowledging-syncs.sh).
+        // shuts down, and discard its data. ext4 and xfs of Linux 6.18 do that for new blocks.
         victims.iter().try_for_each(|victim| victim.kill())?;
         for victim in victims {
             victim.volume.lock().cut_power(self.rng.fork())?;

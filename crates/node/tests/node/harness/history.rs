@@ -42,8 +42,9 @@ pub enum Request {
 /// 3. A term has one leader, and a node votes once in it.
 /// 4. A node sends only durable terms and acknowledgements, and still has them after any stop.
 /// 5. A starting node knows the commit of each configuration change but the last. Otherwise its
-///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`). It also knows that of
-///    each change that it has applied, because removed nodes may be gone.
+///    majority need not overlap that of the others: raft-rs 0.7.0 asks for no sync of a commit
+///    index, and removed voters can elect a node that has lost it but kept later entries. It also
+///    knows the commit of each change that it has applied, because removed nodes may be gone.
 /// 6. An outcome is true, and a read sees all entries that were committed before it began.
 /// 7. The membership data of a node is committed, and never gets older. It is at least as new as the
 ///    applied entries.
