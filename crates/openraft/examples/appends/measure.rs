@@ -1,5 +1,4 @@
-//! Measures durable appends of one entry each. `scripts/openraft-comparison` runs the same code on
-//! the example store of openraft.
+//! Measures durable appends of one entry each.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
