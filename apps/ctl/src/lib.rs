@@ -9,10 +9,9 @@
 //!
 //! # Cargo features
 //!
-//! All are off by default. The checks of a closed store are the same in every build.
+//! Only `cluster` is on by default. The checks of a closed store are the same in every build.
 //!
-//! - `cluster`, which is the default, adds the commands for running clusters, `certs`, and
-//!   `repair --from`.
+//! - `cluster` adds the commands for running clusters, `certs`, and `repair --from`.
 //! - `raft-engine` adds `import raft-engine`.
 //! - `codecs` lets `import json` read a database with any compression.
 
