@@ -1,4 +1,4 @@
-# Prometheus alerts for any service on raft-rocks-grpc; see docs/cluster/cluster-metrics.md.
+# Prometheus alerts for any service on raft-rocks-grpc; see docs/store/metrics.md.
 # Each cluster is a scrape job whose name begins with raft-rocks. Test: scripts/test-alerts
 groups:
   - name: raft-rocks

@@ -25,10 +25,7 @@ raft_rocks_testkit::private_mounts!();
 
 const ALERTS: &str = include_str!("../../../deploy/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../deploy/grafana.json");
-const REFERENCE: &str = concat!(
-    include_str!("../../../docs/store/metrics.md"),
-    include_str!("../../../docs/cluster/cluster-metrics.md"),
-);
+const REFERENCE: &str = include_str!("../../../docs/store/metrics.md");
 
 /// The words of PromQL, and the names that Prometheus adds.
 const PROMQL: &str = "and avg by histogram_quantile increase instance job label_values max \

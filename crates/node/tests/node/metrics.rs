@@ -94,7 +94,7 @@ fn leader_reports_the_member_and_interval_of_a_difference() {
 
 #[test]
 fn reference_page_lists_every_metric() {
-    let page = include_str!("../../../../docs/cluster/cluster-metrics.md");
+    let page = include_str!("../../../../docs/store/metrics.md");
     for metric in METRICS {
         let quoted_name = format!("`{}`", metric.name);
         let mut rows = page.lines().filter(|line| line.starts_with('|'));
