@@ -23,6 +23,10 @@
 //! - A caller that needs its write written but not synced takes the writing role whenever it is
 //!   free, also during a sync.
 //!
+//! No further thread writes during the committer's syncs, because that gains less than a tenth for
+//! callers without other work. `raft-rocks-bench compare` measures such gains in its scenarios
+//! `append_cpu_*` and `append_sync_*`, and `--work-us` gives the callers work.
+//!
 //! # Failure and close
 //! A failed write or sync is never retried, and fails all remaining requests. After
 //! [`CommitQueue::close`], the committer completes the remaining requests, syncs once more if a
