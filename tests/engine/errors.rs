@@ -63,6 +63,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }), "nothing; earlier submitted writes: unknown"),
         (Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
         (Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }), NOTHING),
+        (Error(Reason::BorrowedWritesLost { synced: 12, recovered: 8, restored_file: "data/db.raft-snapshots-raft/restored".into() }), NOTHING),
         (Error(Reason::UnsupportedFormat { found: 8, supported: 7 }), NOTHING),
         (Error(Reason::OutdatedFormat), NOTHING),
         (Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }), NOTHING),
