@@ -1,15 +1,17 @@
 //! The leader's duties to a follower that needs a snapshot.
 
+mod backlog;
+mod follower;
+
 use std::collections::BTreeMap;
 
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use self::backlog::Backlog;
+use self::follower::{Follower, Snapshot};
 use crate::{BulkWrite, RaftMachineStorage};
 
 type Node = RawNode<RaftMachineStorage>;
-
-/// The longest pause before a snapshot is sent again, as a multiple of the first pause.
-const PAUSE_GROWTH_MAX: usize = 32;
 
 /// A leader keeps entries for its followers only while proposals of this size fit on its disk.
 const SPARE_BYTES: u64 = 16 << 20;
@@ -27,43 +29,52 @@ const SPARE_BYTES: u64 = 16 << 20;
 ///
 /// The loop need not call `RawNode::report_snapshot`. The [first page](crate#example) has an
 /// example.
+///
+/// # Limits
+/// The leader stops keeping entries for a follower at the first of these limits:
+///
+/// | limit | first value |
+/// |---|---|
+/// | silence | 16 election timeouts, or 128 while the follower may be restoring a snapshot |
+/// | bytes | 128 MiB of new entries, or 8 times the stored snapshot if that is more |
+/// | entries | 100,000, unless you [set a fixed limit](Self::with_backlog_entries_max) |
+/// | disk | no space for 16 MiB of proposals |
+///
+/// The first three double whenever a restore has outlasted them, so a slow restore ends after a few
+/// snapshots. The limit of bytes also doubles for a slow producer. All begin again once the
+/// follower has caught up, and under a new leader.
 #[derive(Clone, Debug)]
 pub struct CatchUps {
     /// The followers that need a snapshot or were sent one, and have not caught up yet.
-    followers: BTreeMap<u64, CatchUp>,
-    backlog_entries_max: u64,
+    followers: BTreeMap<u64, Follower>,
+    /// The sizes of the entries that they need.
+    backlog: Backlog,
+    /// The application's limit, which replaces the growing one of each follower.
+    backlog_entries_max: Option<u64>,
     /// The first pause, in election timeouts.
     first_pause: usize,
-}
-
-#[derive(Clone, Debug)]
-struct CatchUp {
-    /// The index of the sent snapshot, or the lowest one that the awaited snapshot can have.
-    snapshot_index: u64,
-    /// The ticks for which the leader waits for the acknowledgement of the snapshot.
-    pause_ticks: usize,
-    waited_ticks: usize,
 }
 
 impl Default for CatchUps {
     fn default() -> Self {
         CatchUps {
             followers: BTreeMap::new(),
-            backlog_entries_max: 100_000,
+            backlog: Backlog::default(),
+            backlog_entries_max: None,
             first_pause: 2,
         }
     }
 }
 
 impl CatchUps {
-    /// Sets the most applied entries that a leader keeps for a follower; the default is 100,000.
+    /// Sets the most applied entries that a leader keeps for a follower. Unlike the default of
+    /// 100,000, this limit never grows. The [other limits](Self#limits) still apply.
     ///
     /// Choose more than arrive while a snapshot is produced, sent and restored. A follower that
-    /// falls further behind needs another snapshot. So does each one if the leader's disk has no
-    /// space for 16 MiB of proposals.
+    /// falls further behind needs another snapshot.
     #[must_use]
     pub fn with_backlog_entries_max(mut self, entries: u64) -> Self {
-        self.backlog_entries_max = entries;
+        self.backlog_entries_max = Some(entries);
         self
     }
 
@@ -75,31 +86,40 @@ impl CatchUps {
         self
     }
 
-    /// Reports a snapshot as failed if raft-rs still waits for it after a pause. Call it after each
-    /// `RawNode::tick`.
+    /// Measures the silence of followers, and ends the wait for a snapshot's acknowledgement after
+    /// a pause. Call it after each `RawNode::tick`.
     ///
     /// raft-rs then asks the follower again, and repeats the snapshot only if it is missing. The
     /// pause runs only while the follower responds to heartbeats. It doubles up to 32 times the
-    /// [first one](Self::with_first_pause), so a follower with a full disk is not flooded.
+    /// [first one](Self::with_first_pause), so a follower with a full disk is not flooded. It grows
+    /// further only if snapshots arrive later than that.
+    ///
+    /// Without `Config::check_quorum`, raft-rs never clears `Progress::recent_active`. The call
+    /// then does so once in each election timeout, for the followers that are catching up.
     pub fn tick(&mut self, node: &mut RawNode<RaftMachineStorage>) {
         self.update(node);
 
-        let pause_ticks_max = self
-            .first_pause_ticks(node)
-            .saturating_mul(PAUSE_GROWTH_MAX);
+        let election_ticks = node.raft.election_timeout();
+        let first_pause_ticks = self.first_pause.saturating_mul(election_ticks);
+        let clears_activity = !node.raft.check_quorum && node.raft.election_elapsed == 0;
+
         for (&id, follower) in &mut self.followers {
-            // A silent follower is down or is still restoring, so a further copy would not help.
-            if let Some(progress) = node.raft.prs().get(id)
-                && progress.state == ProgressState::Snapshot
-                && progress.recent_active
-            {
-                follower.waited_ticks += 1;
+            let Some(progress) = node.raft.mut_prs().get_mut(id) else {
+                continue;
+            };
+            if clears_activity {
+                progress.recent_active = false;
             }
 
-            if follower.waited_ticks >= follower.pause_ticks {
-                node.report_snapshot(id, SnapshotStatus::Failure);
-                follower.pause_ticks = pause_ticks_max.min(follower.pause_ticks.saturating_mul(2));
-                follower.waited_ticks = 0;
+            if !progress.recent_active {
+                // The follower is down or is still restoring, so a further copy would not help.
+                follower.tick_silence(election_ticks);
+            } else if progress.state == ProgressState::Snapshot
+                && follower.tick_pause(first_pause_ticks)
+            {
+                // raft-rs now probes for the entry after the snapshot, which the follower rejects
+                // if it lacks the snapshot. After `Failure`, it would send another one unasked.
+                node.report_snapshot(id, SnapshotStatus::Finish);
             }
         }
     }
@@ -115,23 +135,36 @@ impl CatchUps {
         kept_entries: u64,
     ) -> Option<u64> {
         let log = &node.raft.raft_log;
+        let first_index = log.first_index();
         let usual_first = (log.applied + 1).saturating_sub(kept_entries);
-        let is_due = |first_kept: u64| first_kept.saturating_sub(log.first_index()) > kept_entries;
+        let is_due = |first_kept: u64| first_kept.saturating_sub(first_index) > kept_entries;
 
         self.update(node);
         self.forget_caught_up(node, usual_first);
+        self.count_backlog(node);
         if !is_due(usual_first) {
             return None;
         }
 
         let store = node.store().store();
         let first_kept = match self.first_needed(node) {
-            Some(needed) if store.would_accept(BulkWrite::Proposal, SPARE_BYTES) => {
-                needed.min(usual_first)
+            Some(_) if !store.would_accept(BulkWrite::Proposal, SPARE_BYTES) => {
+                // Higher limits would not help a follower that the disk has no space for.
+                return Some(usual_first);
             }
-            _ => usual_first,
+            Some(needed) => needed.min(usual_first),
+            None => usual_first,
         };
-        is_due(first_kept).then_some(first_kept)
+        if !is_due(first_kept) {
+            return None;
+        }
+
+        for follower in self.followers.values_mut() {
+            if (first_index..first_kept).contains(&follower.needed_index()) {
+                follower.record_overtaking();
+            }
+        }
+        Some(first_kept)
     }
 
     /// Forgets the followers that get entries again, and need none before `usual_first`.
@@ -145,25 +178,43 @@ impl CatchUps {
         });
     }
 
-    /// Returns the first index that a follower needs, among those that can still catch up.
-    fn first_needed(&self, node: &Node) -> Option<u64> {
-        let log = &node.raft.raft_log;
-        let mut needed_indexes = Vec::new();
-
-        for (&id, follower) in &self.followers {
-            let progress = node.raft.prs().get(id);
-            let matched = progress.map_or(0, |progress| progress.matched);
-            let received = matched.max(follower.snapshot_index);
-
-            let is_in_log = received + 1 >= log.first_index();
-            if is_in_log && log.applied.saturating_sub(received) <= self.backlog_entries_max {
-                needed_indexes.push(received + 1);
-            }
+    /// Counts the newly applied entries, as long as the log has all that some follower needs.
+    fn count_backlog(&mut self, node: &Node) {
+        let applied = node.raft.raft_log.applied;
+        match self
+            .followers_in_log(node)
+            .map(Follower::needed_index)
+            .min()
+        {
+            Some(first_needed) => self.backlog.count(node.store(), first_needed, applied),
+            None => self.backlog = Backlog::default(),
         }
-        needed_indexes.into_iter().min()
     }
 
-    /// Records the followers that need a snapshot, and forgets former followers.
+    /// Returns the first index that a follower needs, among those that are within their limits.
+    fn first_needed(&self, node: &Node) -> Option<u64> {
+        let end = node.raft.raft_log.applied + 1;
+        let is_within_limits = |follower: &&Follower| {
+            let needed = follower.needed_index();
+            let entries_max = self.backlog_entries_max.unwrap_or(follower.entries_max());
+
+            !follower.is_released()
+                && end.saturating_sub(needed) <= entries_max
+                && self.backlog.bytes_from(needed) <= follower.bytes_max()
+        };
+
+        let kept = self.followers_in_log(node).filter(is_within_limits);
+        kept.map(Follower::needed_index).min()
+    }
+
+    /// Returns the followers that no compaction has overtaken.
+    fn followers_in_log(&self, node: &Node) -> impl Iterator<Item = &Follower> {
+        let first_index = node.raft.raft_log.first_index();
+        let followers = self.followers.values();
+        followers.filter(move |follower| follower.needed_index() >= first_index)
+    }
+
+    /// Records the followers that need a snapshot and their responses, and forgets former ones.
     fn update(&mut self, node: &Node) {
         let raft = &node.raft;
         if raft.state != StateRole::Leader {
@@ -173,27 +224,16 @@ impl CatchUps {
         self.followers.retain(|&id, _| raft.prs().get(id).is_some());
 
         let first_index = raft.raft_log.first_index();
-        let pause_ticks = self.first_pause_ticks(node);
         for (&id, progress) in raft.prs().iter() {
-            // A compaction would overtake the snapshot that a producer is still writing.
-            let awaits_snapshot = progress.recent_active && progress.next_idx < first_index;
-            let snapshot_index = match progress.state {
-                ProgressState::Snapshot => progress.pending_snapshot,
-                _ if awaits_snapshot => first_index - 1,
-                _ => continue,
-            };
+            let pending = Snapshot::pending(progress, first_index);
+            if let Some(snapshot) = pending {
+                let new = Follower::new(snapshot, progress.matched);
+                self.followers.entry(id).or_insert(new);
+            }
 
-            let follower = self.followers.entry(id).or_insert(CatchUp {
-                snapshot_index,
-                pause_ticks,
-                waited_ticks: 0,
-            });
-            follower.snapshot_index = snapshot_index;
+            if let Some(follower) = self.followers.get_mut(&id) {
+                follower.update(progress, pending, node.store());
+            }
         }
-    }
-
-    fn first_pause_ticks(&self, node: &Node) -> usize {
-        self.first_pause
-            .saturating_mul(node.raft.election_timeout())
     }
 }

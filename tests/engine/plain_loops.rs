@@ -1,5 +1,7 @@
 //! The two examples of a plain `RawNode`, with a follower that needs a snapshot. A tick is 50 ms.
 
+mod limits;
+
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
