@@ -162,6 +162,7 @@ impl Store {
             keys: group..end,
             incoming: None,
             catch_ups: CatchUps::default(),
+            campaign_ticks: 0,
         };
         self.replicas.insert(group, replica);
         Ok(())
@@ -169,8 +170,7 @@ impl Store {
 
     pub fn tick(&mut self) {
         for replica in self.replicas.values_mut() {
-            replica.raw.tick();
-            replica.catch_ups.tick(&mut replica.raw);
+            replica.tick();
         }
     }
 
@@ -252,6 +252,7 @@ impl Store {
         let mut batch = self.store.batch();
         let mut readies = Vec::new();
         for (&group, replica) in &mut self.replicas {
+            replica.campaign_if_sole_voter()?;
             if replica.raw.has_ready() {
                 let ready = replica.raw.ready();
                 batch = replica.add_ready(batch, &ready);
@@ -309,6 +310,7 @@ impl Store {
         let replica = self.replica(parent)?;
         let members = replica.raw.store().conf_state();
         let voters = Vec::from_iter(members.voters.into_iter().map(store_of));
+        let is_leader = replica.raw.raft.state == StateRole::Leader;
         let end = replica.keys.end;
         let shrink = record_replica(applied, replica.id(), child);
         replica.keys.end = child;
@@ -323,7 +325,13 @@ impl Store {
         // One atomic write, so that no crash leaves the rows without a group, or with two.
         let batch = self.store.batch().push(shrink);
         found_group(batch, &self.store.group(child)?, self.id, end, &voters).write()?;
-        self.start_replica(child)
+        self.start_replica(child)?;
+
+        // Only one replica campaigns, so that the votes do not split.
+        if is_leader {
+            self.replica(child)?.campaign_after_split()?;
+        }
+        Ok(())
     }
 
     /// Deletes a replica with its rows. Call it once the group has removed the replica `id`.
@@ -404,6 +412,8 @@ pub(crate) struct Replica {
     pub keys: Range<u64>,
     incoming: Option<Incoming>,
     catch_ups: CatchUps,
+    /// The remaining ticks in which the child of a split repeats its first campaign.
+    campaign_ticks: usize,
 }
 
 /// A snapshot that raft-rs has accepted, and will return in its next Ready.
@@ -416,6 +426,39 @@ struct Incoming {
 impl Replica {
     pub fn id(&self) -> u64 {
         self.raw.raft.id
+    }
+
+    fn tick(&mut self) {
+        self.raw.tick();
+        self.catch_ups.tick(&mut self.raw);
+
+        // A store drops the child's messages until it has applied the split. A pre-vote changes no
+        // term, so its repetition disturbs no election.
+        if self.campaign_ticks > 0 && self.raw.raft.state == StateRole::PreCandidate {
+            self.campaign_ticks -= 1;
+            drop(self.raw.campaign());
+        } else {
+            self.campaign_ticks = 0;
+        }
+    }
+
+    /// Begins the first election of a new child, which has no entries to apply.
+    fn campaign_after_split(&mut self) -> Result<()> {
+        self.campaign_ticks = self.raw.raft.election_timeout();
+        Ok(self.raw.campaign()?)
+    }
+
+    /// Takes the lead without an election timeout if no other replica votes.
+    fn campaign_if_sole_voter(&mut self) -> Result<()> {
+        let raft = &self.raw.raft;
+        let is_sole_voter = raft.promotable() && raft.prs().is_singleton();
+
+        // `campaign` reads all unapplied entries at once, and Readies return them in parts.
+        let has_applied_all = raft.raft_log.applied == raft.raft_log.committed;
+        if is_sole_voter && has_applied_all && raft.state == StateRole::Follower {
+            self.raw.campaign()?;
+        }
+        Ok(())
     }
 
     /// Returns whether this replica has some of these keys, or is about to get them.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raft::eraftpb::{Message, MessageType};
+use raft::StateRole;
+use raft::eraftpb::{Entry, Message, MessageType};
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
 
@@ -252,4 +253,107 @@ fn start_completes_an_interrupted_restore() {
     cluster.start_store(LATE).unwrap();
 
     assert_eq!(cluster.stores[&LATE].rows().unwrap(), cluster.acknowledged);
+}
+
+/// Proposes the split, and runs rounds until the leader of the parent has applied it.
+fn split_on_leader(cluster: &mut Cluster) {
+    cluster.propose(KEY, Command::Split { key: CHILD });
+    let has_split = |cluster: &mut Cluster| cluster.leader(PARENT).unwrap().keys.end == CHILD;
+    cluster.run_until(has_split).unwrap();
+}
+
+fn rounds_until_child_has_leader(cluster: &mut Cluster) -> u64 {
+    let mut rounds = 0;
+    while cluster.leader(CHILD).is_none() {
+        cluster.run_round().unwrap();
+        rounds += 1;
+    }
+    rounds
+}
+
+/// One round sends the first request, and the pre-vote and the vote take two each.
+#[test]
+fn child_of_a_split_elects_the_leader_of_its_parent_without_a_timeout() {
+    let (mut cluster, _root) = one_group();
+    split_on_leader(&mut cluster);
+
+    assert_eq!(rounds_until_child_has_leader(&mut cluster), 5);
+
+    let parent_leader = cluster.leader(PARENT).unwrap().id();
+    assert_eq!(cluster.leader(CHILD).unwrap().id(), parent_leader);
+}
+
+#[test]
+fn child_repeats_a_campaign_that_has_overtaken_the_split() {
+    let (mut cluster, _root) = one_group();
+    split_on_leader(&mut cluster);
+
+    let mut delayed = Vec::new();
+    for _ in 0..3 {
+        let is_of_parent = |envelope: &mut Envelope| envelope.group == PARENT;
+        delayed.extend(cluster.in_transit.extract_if(.., is_of_parent));
+        cluster.run_round().unwrap();
+    }
+    cluster.in_transit.extend(delayed);
+
+    assert_eq!(rounds_until_child_has_leader(&mut cluster), 5);
+}
+
+fn sole_voter() -> (Store, TempDir) {
+    let dir = scratch().unwrap();
+    Store::create(dir.path(), 1, std::slice::from_ref(&(PARENT..END)), &[1]).unwrap();
+    (Store::start(dir.path(), 1).unwrap(), dir)
+}
+
+fn role(store: &Store) -> StateRole {
+    store.replicas[&PARENT].raw.raft.state
+}
+
+#[test]
+fn sole_voter_leads_after_its_first_turn() {
+    let (mut store, _dir) = sole_voter();
+
+    store.turn().unwrap();
+
+    assert_eq!(role(&store), StateRole::Leader);
+}
+
+/// The log has 20 MiB of committed entries, which take several Readies.
+#[test]
+fn sole_voter_campaigns_once_it_has_applied_its_log() {
+    let (store, dir) = sole_voter();
+    let storage = store.replicas[&PARENT].raw.store().clone();
+    let first = storage.log_range().end;
+    let entries = Vec::from_iter((first..first + 20).map(|index| Entry {
+        index,
+        term: storage.hard_state().term,
+        context: vec![0; 1 << 20].into(),
+        ..Entry::default()
+    }));
+    storage.append(&entries).unwrap();
+    storage.set_commit(first + 19).unwrap();
+    drop((storage, store));
+
+    let mut store = Store::start(dir.path(), 1).unwrap();
+    while store.replicas[&PARENT].raw.raft.raft_log.applied < first + 19 {
+        store.turn().unwrap();
+        assert_eq!(role(&store), StateRole::Follower);
+    }
+
+    store.turn().unwrap();
+    assert_eq!(role(&store), StateRole::Leader);
+}
+
+#[test]
+fn learner_of_a_sole_voter_does_not_campaign() {
+    let (mut cluster, _root) = one_group();
+    cluster.move_group(PARENT, &[1]).unwrap();
+
+    let has_moved = |cluster: &mut Cluster| {
+        let learner = cluster.stores[&4].replicas.get(&PARENT);
+        assert!(learner.is_none_or(|learner| learner.raw.raft.state == StateRole::Follower));
+        let leader = cluster.leader(PARENT);
+        leader.is_some_and(|leader| leader.move_to(&[1, 4]))
+    };
+    cluster.run_until(has_moved).unwrap();
 }
