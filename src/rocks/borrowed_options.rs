@@ -39,23 +39,17 @@ type Section<'a> = BTreeMap<&'a str, &'a str>;
 /// # Errors
 /// [`Reason::InvalidArgument`]; [`Reason::Io`]: the options cannot be read.
 pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()> {
-    let bytes = match newest_options(path)? {
-        Some(file) => std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?,
-        None => Vec::new(),
-    };
-    // Paths in the file need not be UTF-8.
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_options(path)?;
     let mut sections = sections(&text);
     let mut doubts = Doubts::default();
 
     // Check all options of the database and of the store's family. `field` is the argument of the
     // open that an error names.
     let escaped_family = escaped(family);
-    let family_header = format!("CFOptions \"{escaped_family}\"");
     let sst_header = format!("TableOptions/BlockBasedTable \"{escaped_family}\"");
     for (header, field, rows) in [
         ("DBOptions".to_owned(), "db", table::DATABASE),
-        (family_header, "column_family", table::FAMILY),
+        (family_header(family), "column_family", table::FAMILY),
         (sst_header, "column_family", table::TABLE),
     ] {
         let Some(section) = sections.remove(header.as_str()) else {
@@ -80,6 +74,34 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
     }
 
     doubts.refuse_unless(accepted)
+}
+
+/// Returns the recorded options of a family by their names. There are none if the database at
+/// `path` has no `OPTIONS` file.
+pub(super) fn of_family(path: &Path, family: &str) -> Result<BTreeMap<String, String>> {
+    let text = read_options(path)?;
+    let section = sections(&text).remove(family_header(family).as_str());
+
+    let options = section.into_iter().flatten();
+    Ok(options
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect())
+}
+
+/// Returns the text of the newest `OPTIONS` file, or an empty text if there is none.
+fn read_options(path: &Path) -> Result<String> {
+    let Some(file) = newest_options(path)? else {
+        return Ok(String::new());
+    };
+    let bytes = std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?;
+
+    // Paths in the file need not be UTF-8.
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Returns the header of the section with the options of a family.
+fn family_header(family: &str) -> String {
+    format!("CFOptions \"{}\"", escaped(family))
 }
 
 /// Checks the requirement that RocksDB's `table.h` documents for partitioned filters.

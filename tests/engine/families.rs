@@ -1,5 +1,7 @@
 //! The column families of a store's own database.
 
+mod borrowed;
+
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;

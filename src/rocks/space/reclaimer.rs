@@ -29,7 +29,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rocksdb::WaitForCompactOptions;
-use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
 use super::COMPACTION_BYTES_MAX;
 use super::plan::{self, Candidate, Load, Method, Usage};
@@ -668,7 +667,7 @@ impl ReclaimWorker {
                     .as_deref()
                     .unwrap_or(db.families.raft_family());
                 rewrite(family)?;
-                Ok(self.sst_bytes(family) < usage.live + usage.dead / 2)
+                Ok(db.families.file_bytes(family) < usage.live + usage.dead / 2)
             }
         }
     }
@@ -797,7 +796,7 @@ impl ReclaimWorker {
                 continue;
             }
 
-            let bytes = self.sst_bytes(family);
+            let bytes = db.families.file_bytes(family);
             let rows = match self.application_usage.get(family) {
                 Some(rows) if rows.usage.total() == bytes => *rows,
                 _ => self.scan_rows(family, bytes).unwrap_or_else(|e| {
@@ -842,13 +841,6 @@ impl ReclaimWorker {
             Ok(())
         })?;
         Ok(Usage::of(sst_bytes, live_bytes))
-    }
-
-    fn sst_bytes(&self, family: &str) -> u64 {
-        self.db
-            .families
-            .property(family, LIVE_SST_FILES_SIZE)
-            .unwrap_or(0)
     }
 
     /// Runs work that a close may cancel. Returns `Ok` without running it if the thread has to stop

@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch, properties};
 
 use super::COMPACTION_BYTES_MAX;
+use super::blobs::{BlobCollection, would_compaction_lose_blobs};
 use super::rule::Purpose;
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, has_segments};
 use crate::error::Result;
@@ -155,7 +156,8 @@ impl Db {
 
         if pinned_readers != Some(0) {
             // RocksDB also copies the deleted records that a reader can still see.
-            Ok((Purpose::Optional, total_bytes))
+            let blob_bytes = self.families.blob_bytes(&rewrite.family);
+            Ok((Purpose::Optional, total_bytes + blob_bytes))
         } else if linked_bytes > 0 && total_bytes - linked_bytes <= rewrite.live_bytes {
             // The hard links of backups keep so many inputs that the rewrite frees nothing.
             Ok((Purpose::Optional, rewrite.live_bytes))
@@ -170,9 +172,9 @@ impl Db {
         }
     }
 
-    /// Compacts SST files and waits for the end. Does nothing if the family is corrupt or a flush
-    /// would stall. RocksDB's C interface reports no result, so the caller has to measure the
-    /// effect.
+    /// Compacts SST files and waits for the end. Does nothing if the family is corrupt or would
+    /// lose blobs, or if a flush would stall. RocksDB's C interface reports no result, so the
+    /// caller has to measure the effect.
     ///
     /// # Errors
     /// The disk lacks the space, an SST file cannot be read, or the store is poisoned.
@@ -186,6 +188,10 @@ impl Db {
         let would_flush_stall = self.wal.would_any_flush_wait()
             && (!self.families.is_borrowed() || self.families.sst_stats().is_compacting);
         if would_flush_stall || self.health.is_compaction_suspended(&rewrite.family) {
+            return Ok(());
+        }
+
+        if would_compaction_lose_blobs(&self.families, &rewrite.family)? {
             return Ok(());
         }
 
@@ -286,6 +292,7 @@ impl Db {
             return Ok(());
         }
 
+        let blob_collection = BlobCollection::begin(&self.families, family);
         self.prepare_compaction(rewrite)?;
 
         // By default, a manual compaction does not rewrite the last level on its own. Both settings
@@ -298,6 +305,7 @@ impl Db {
         self.families
             .rocks
             .compact_range_cf_opt(&handle, low, high, &options);
+        drop(blob_collection);
 
         // The last write to the old WAL may still be unsynced. Sync it now, because writers stop
         // syncing earlier writes when the rewrite ends.
@@ -345,13 +353,10 @@ impl Db {
             Some(_) => "merged small SST files of",
             None => "rewrote",
         };
-        let sst_bytes = self
-            .families
-            .property(family, properties::LIVE_SST_FILES_SIZE);
         log::debug!(
-            "{action} column family {family:?} (about {} bytes copied, now {} bytes in SST files)",
+            "{action} column family {family:?} (about {} bytes copied, now {} bytes in files)",
             rewrite.live_bytes,
-            sst_bytes.unwrap_or(0)
+            self.families.file_bytes(family)
         );
     }
 
