@@ -1,10 +1,10 @@
 //! Copies of closed stores.
 
-use std::fs;
-use std::io;
-use std::os::unix::fs::PermissionsExt;
+pub(crate) mod file;
+
 use std::path::Path;
 
+use self::file::copy_writable;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, RESERVE_FILE, canonical, check_vacant, check_whole,
@@ -26,6 +26,18 @@ pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_not_inside(from, to)?;
 
     copy_dir(from, to)?;
+    copy_outside_wals(from, to)
+}
+
+/// Copies only the database and the WALs of the closed store in `from` to the store in `to`.
+#[cfg(feature = "tools")]
+pub(crate) fn copy_database(from: &Path, to: &Path) -> Result<()> {
+    copy_dir(&from.join(DATABASE_DIR), &to.join(DATABASE_DIR))?;
+    copy_outside_wals(from, to)
+}
+
+/// Copies the WALs into the database of the copy, if the original keeps them elsewhere.
+fn copy_outside_wals(from: &Path, to: &Path) -> Result<()> {
     let has_outside_wals = wal_dir::recorded_path(from)?.is_some();
     if has_outside_wals {
         copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR))?;
@@ -65,7 +77,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         if path.is_dir() {
             copy_dir(&path, &target)?;
         } else {
-            copy_file(&path, &target).map_err(|e| Error::io("copy", &path, e))?;
+            copy_file(&path, &target)?;
         }
     }
 
@@ -86,7 +98,7 @@ fn is_omitted(name: &str) -> bool {
 }
 
 /// Links an immutable file if possible. Otherwise copies the file and syncs the copy.
-fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_file(from: &Path, to: &Path) -> Result<()> {
     let name = from.to_string_lossy();
     let is_immutable = IMMUTABLE_SUFFIXES
         .iter()
@@ -95,22 +107,14 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    copy_writable(from, to)?;
-    fs::File::open(to)?.sync_all()
-}
-
-/// Copies a file, and lets its owner write to the copy. The original may be write-protected, as
-/// the files of a backup often are.
-pub(crate) fn copy_writable(from: &Path, to: &Path) -> io::Result<()> {
-    const OWNER_WRITES: u32 = 0o200;
-
-    fs::copy(from, to)?;
-    let mode = fs::metadata(to)?.permissions().mode();
-    fs::set_permissions(to, fs::Permissions::from_mode(mode | OWNER_WRITES))
+    let copy = copy_writable(from, to)?;
+    copy.sync_all().map_err(|e| Error::io("sync", to, e))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::files::incremental::link_into;
 

@@ -155,10 +155,14 @@ pub(crate) fn make_dir(path: &Path) -> Result<()> {
     make_dir_with_mode(path, PRIVATE_MODE)
 }
 
-/// Gives an existing directory the mode of [`make_dir`].
+/// Gives an existing directory the mode of [`make_dir`], unless its file system refuses changes of
+/// modes. There, the options of the mount decide who has access.
 pub(crate) fn make_private(path: &Path) -> Result<()> {
-    let mode = fs::Permissions::from_mode(PRIVATE_MODE);
-    fs::set_permissions(path, mode).map_err(|e| Error::io("set the mode of", path, e))
+    let is_refusal = |kind| matches!(kind, ErrorKind::PermissionDenied | ErrorKind::Unsupported);
+    match fs::set_permissions(path, fs::Permissions::from_mode(PRIVATE_MODE)) {
+        Err(e) if !is_refusal(e.kind()) => Err(Error::io("set the mode of", path, e)),
+        _ => Ok(()),
+    }
 }
 
 /// Durably creates the missing directories above `path`.
@@ -250,11 +254,11 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
 /// An existing `dir` is never replaced, because it may be a mount point and must keep its owner and
 /// mode. The temporary directory is then inside `dir`, and its contents move up one by one.
 /// [`check_whole`] refuses `dir` until all of them have moved.
-pub(crate) fn create_whole<E: From<Error>>(
+pub(crate) fn create_whole<T, E: From<Error>>(
     dir: &Path,
     field: &'static str,
-    fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
-) -> std::result::Result<(), E> {
+    fill: impl FnOnce(&Path) -> std::result::Result<T, E>,
+) -> std::result::Result<T, E> {
     // Remove a trailing slash, so that a suffix extends the name of the directory.
     let dir = dir.components().as_path();
 
@@ -277,11 +281,11 @@ pub(crate) fn create_whole<E: From<Error>>(
 }
 
 /// Does the work of [`create_whole`], which holds the lock.
-fn fill_and_move<E: From<Error>>(
+fn fill_and_move<T, E: From<Error>>(
     dir: &Path,
     field: &'static str,
-    fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
-) -> std::result::Result<(), E> {
+    fill: impl FnOnce(&Path) -> std::result::Result<T, E>,
+) -> std::result::Result<T, E> {
     let dir_exists = dir.exists();
     check_vacant(dir, field)?;
 
@@ -294,12 +298,15 @@ fn fill_and_move<E: From<Error>>(
     remove_dir(&partial_dir)?;
 
     let mut result = fill(&partial_dir);
-    if result.is_ok() && !dir_exists {
-        result = rename(&partial_dir, dir).map_err(E::from);
+    if result.is_ok()
+        && !dir_exists
+        && let Err(e) = rename(&partial_dir, dir)
+    {
+        result = Err(e.into());
     }
-    if let Err(e) = result {
+    if result.is_err() {
         remove_dir(&partial_dir)?;
-        return Err(e);
+        return result;
     }
 
     // Move the contents up. The temporary directory marks `dir` as incomplete, so it is deleted
@@ -313,17 +320,18 @@ fn fill_and_move<E: From<Error>>(
     }
 
     // Make the rename or the deletion of the temporary directory durable.
-    Ok(sync_parent(&partial_dir)?)
+    sync_parent(&partial_dir)?;
+    result
 }
 
 /// Creates a hard link, and returns `false` if the caller has to copy the file instead.
 ///
 /// # Errors
 /// `to` exists. It may be a link to `from`, so a copy to it could truncate the original.
-pub(crate) fn try_hard_link(from: &Path, to: &Path) -> io::Result<bool> {
+pub(crate) fn try_hard_link(from: &Path, to: &Path) -> Result<bool> {
     match fs::hard_link(from, to) {
         Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(error),
+        Err(e) if e.kind() == ErrorKind::AlreadyExists => Err(Error::io("create", to, e)),
         Err(_) => Ok(false),
     }
 }

@@ -1,13 +1,14 @@
 //! Writes large files in parts, so that they do not delay the syncs of the WAL.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Error, Result};
+use crate::files::copy::file::copy_through;
 use crate::files::fs::try_hard_link;
 
 /// The size of a part: the most bytes that an [`IncrementalFile`] writes between two syncs.
@@ -15,9 +16,6 @@ const PART_LEN: usize = 4 << 20;
 
 /// The WALs count as idle once no sync of a WAL has run for this long.
 const IDLE_TIME: Duration = Duration::from_millis(1);
-
-/// The size of the write buffer of [`copy`], in bytes.
-const COPY_BUFFER_LEN: usize = 256 << 10;
 
 /// The WAL activity of all stores in this process. It is global because they usually share a disk.
 pub(crate) static WAL_ACTIVITY: WalActivity = WalActivity::new();
@@ -169,27 +167,21 @@ impl Write for IncrementalFile {
 /// Copies a file into a directory under the same name. Syncs the copy, but not the directory.
 pub(crate) fn copy_into(file: &Path, dir: &Path) -> Result<()> {
     copy(file, &dir.join(file.file_name().unwrap_or_default()))
-        .map_err(|e| Error::io("copy", file, e))
 }
 
 /// Links an immutable file into a directory, or copies it if no link is possible.
 pub(crate) fn link_into(file: &Path, dir: &Path) -> Result<()> {
     let link = dir.join(file.file_name().unwrap_or_default());
-    if try_hard_link(file, &link).map_err(|e| Error::io("link", file, e))? {
+    if try_hard_link(file, &link)? {
         return Ok(());
     }
     copy_into(file, dir)
 }
 
 /// Copies a file with its permissions, and syncs the copy.
-pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let mut source = File::open(from)?;
-    let target = File::create(to)?;
-    target.set_permissions(source.metadata()?.permissions())?;
-
-    let mut writer = BufWriter::with_capacity(COPY_BUFFER_LEN, IncrementalFile::new(target));
-    io::copy(&mut source, &mut writer)?;
-    writer.into_inner()?.sync_all()
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+    let copy = copy_through(from, to, IncrementalFile::new)?;
+    copy.sync_all().map_err(|e| Error::io("sync", to, e))
 }
 
 #[cfg(test)]

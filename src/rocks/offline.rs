@@ -1,4 +1,4 @@
-//! Opens a store without its threads, and gives a closed store a new identity.
+//! Opens a store without its threads, and writes the sync markers of copies of closed stores.
 
 use std::path::Path;
 
@@ -29,6 +29,23 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
     let store = PlannedOpen::locked(dir, wal_dir::find(dir)?, lock)?;
     store.apply(&StoreOptions::default(), OpenMode::Tool)
+}
+
+/// Makes the checks of an open that write nothing on the locked store in `dir`. Then writes a sync
+/// marker to `copy_dir` that covers all its writes, because the copy of a store syncs them all.
+#[cfg(feature = "tools")]
+pub(crate) fn write_marker_of_copy(dir: &Path, wal_dir: &Path, copy_dir: &Path) -> Result<()> {
+    let plan = crate::rocks::open::read_only::plan_of(dir, wal_dir)?;
+    let Some((mut record, _)) = plan.marker else {
+        let reason = format!(
+            "the creation of the store in {} was interrupted, so it has no data to copy",
+            dir.display()
+        );
+        return Err(Error::invalid("store", reason));
+    };
+
+    record.sequence = plan.sequence;
+    sync_marker::write_new(copy_dir, &record)
 }
 
 /// Gives a closed store a new store id and a new database id, and then a sync marker for the

@@ -19,7 +19,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::copy::{check_not_inside, copy_store};
 use crate::files::fs::{
     BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole, default_snapshot_dir,
-    list, make_dir, make_private, remove_file, sync_dir,
+    list, list_if_present, make_dir, make_private, remove_file, sync_dir,
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
@@ -86,18 +86,12 @@ impl RaftStore {
         check_destination("backup", dir)?;
 
         create_whole(dir, "backup", |partial| {
-            let result = self
-                .copy_to(partial)
-                .and_then(|()| complete_backup(partial));
-
-            // A failed copy is deleted, so make the error name the store's own files.
-            result.map_err(|mut error| {
-                let database = self.inner.db.families.path();
-                let snapshots = self.inner.snapshots.path();
-                replace_path_in_error(&mut error, &partial.join(DATABASE_DIR), database);
-                replace_path_in_error(&mut error, &default_snapshot_dir(partial), snapshots);
-                error
-            })
+            let database = self.inner.db.families.path();
+            let snapshots = self.inner.snapshots.path();
+            self.copy_to(partial)
+                .and_then(|()| complete_backup(partial))
+                .map(drop)
+                .map_err(|error| name_originals(error, partial, database, snapshots))
         })
     }
 
@@ -131,6 +125,7 @@ impl RaftStore {
             receive(partial)?;
             sync_tree(partial)?;
             complete_backup(partial)
+                .map(drop)
                 .map_err(|error| lost_writes_to_corruption(error, partial).into())
         })
     }
@@ -147,6 +142,7 @@ impl RaftStore {
     ///   empty or lies inside it.
     /// - [`ErrorKind::Unsupported`]: a file claims a format that this version does not know.
     /// - [`ErrorKind::Locked`]: `backup` is an open store, or another copy to `dir` is running.
+    /// - [`ErrorKind::StorageFull`]: the store does not fit on the disk of `dir`.
     /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
@@ -203,23 +199,24 @@ impl RaftStore {
         // may end up in a directory that other users can read.
         make_private(&dir.join(DATABASE_DIR))?;
 
-        let snapshots = default_snapshot_dir(dir);
-        make_dir(&snapshots)?;
-        copy_snapshots(self.inner.snapshots.path(), &snapshots)
+        copy_snapshots(self.inner.snapshots.path(), dir)
     }
 }
 
 /// Turns the new copy of a store into a backup: cuts off its torn writes, deletes the snapshot
 /// files that it does not refer to, verifies it, and creates the file that marks a backup.
-fn complete_backup(dir: &Path) -> Result<()> {
+/// Returns the id of the store.
+pub(crate) fn complete_backup(dir: &Path) -> Result<[u8; 16]> {
     let db = Db::open_checkpoint(dir)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
     prune_snapshots(&db, &snapshots)?;
     verify(&db, &snapshots)?;
+    let store_id = db.records.store_id()?;
     drop(db);
 
     // `create_empty` also syncs the directory.
-    create_empty(&dir.join(BACKUP_FILE))
+    create_empty(&dir.join(BACKUP_FILE))?;
+    Ok(store_id)
 }
 
 /// Syncs all files and directories below `dir`, and then `dir`.
@@ -242,6 +239,18 @@ fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
         recovery::load(db, snapshots, group, Depth::Full)?;
     }
     db.health.scrub_application()
+}
+
+/// Makes an error about corruption in the backup `copy` name the files that it was copied from.
+pub(crate) fn name_originals(
+    mut error: Error,
+    copy: &Path,
+    database: &Path,
+    snapshots: &Path,
+) -> Error {
+    replace_path_in_error(&mut error, &copy.join(DATABASE_DIR), database);
+    replace_path_in_error(&mut error, &default_snapshot_dir(copy), snapshots);
+    error
 }
 
 /// Replaces the path `copy` by `original` in the text of an error. The copy is about to be deleted,
@@ -306,6 +315,16 @@ fn restore_backup(backup: &Path, dir: &Path) -> Result<()> {
     // The source may also be an ordinary store. The lock ensures that it is and stays closed.
     let _source_lock = Lock::shared(&backup.join(LOCK_FILE))?;
     create_whole(dir, "dir", |partial| restore_to(backup, partial))
+        .map_err(|error| name_full_destination(error, dir))
+}
+
+/// Turns RocksDB's lack of space during a restore to `dir` into an error about that directory, and
+/// passes other errors on. The original error is fatal, and advises to reopen a store.
+fn name_full_destination(error: Error, dir: &Path) -> Error {
+    if error.has_no_space_code() || matches!(error.0, Reason::DiskFilled { .. }) {
+        return Error::io("write", dir, std::io::ErrorKind::StorageFull.into());
+    }
+    error
 }
 
 /// Copies a backup to the temporary directory `partial`, verifies the copy, and makes it a store
@@ -351,9 +370,12 @@ fn lost_writes_to_corruption(error: Error, dir: &Path) -> Error {
     )
 }
 
-/// Links or copies the complete snapshot files in `from` to `to`.
-fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
-    for file in list(from)? {
+/// Links or copies the complete snapshot files in `from` into the backup in `dir`.
+pub(crate) fn copy_snapshots(from: &Path, dir: &Path) -> Result<()> {
+    let to = &default_snapshot_dir(dir);
+    make_dir(to)?;
+
+    for file in list_if_present(from)? {
         if let Some(name) = file.file_name().and_then(|name| name.to_str())
             && is_final(name)
         {

@@ -14,6 +14,7 @@ mod io_shim;
 #[path = "../common/process.rs"]
 mod process;
 
+mod copies;
 mod corruption;
 mod crash;
 mod crash_groups;

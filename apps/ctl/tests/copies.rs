@@ -21,6 +21,9 @@ use raft_rocks::internal::Reason;
 use raft_rocks::raft::Storage;
 use raft_rocks::{Error, RaftStore};
 
+#[cfg(target_os = "linux")]
+raft_rocks_testkit::private_mounts!();
+
 struct Places {
     _dir: tempfile::TempDir,
     store: PathBuf,
@@ -174,7 +177,7 @@ fn restore_refuses_incomplete_backup() {
     for (name, corruption) in corruptions {
         let places = Places::new();
         make_store(&places.store);
-        // The engine's backup contains the WAL of the last writes; that of the tool has none.
+        // The backup of the open store has the last writes in its WAL.
         let store = open(&places.store);
         let storage = store.group(0).unwrap();
         storage.append(&entries(61..90, 4)).unwrap();
@@ -321,4 +324,57 @@ fn copies_leave_the_size_of_the_reserve_alone() {
             [bytes, 0]
         );
     }
+}
+
+/// The store was killed, so its last entries are only in its WAL.
+#[test]
+#[cfg(target_os = "linux")]
+fn backup_reads_a_store_on_a_read_only_mount() {
+    use raft_rocks_testkit::{disk::Disk, environment::skip};
+
+    let disk = match Disk::tmpfs(64 << 20) {
+        Ok(disk) => disk,
+        Err(error) => return skip("a mount needs root", error),
+    };
+    let places = Places::new();
+    make_store(&places.store);
+    let store = open(&places.store);
+    store.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
+    raft_rocks_testkit::settle(&store);
+    common::copy_store(&places.store, &disk.store());
+    drop(store);
+    disk.make_read_only().unwrap();
+
+    for output in [
+        Places::run("backup", &disk.store(), &places.backup),
+        places.restore(),
+    ] {
+        assert_eq!(output.code, 0, "{output}");
+    }
+
+    let dump = |dir: &Path| on(dir, &["dump", "--json"]).stdout;
+    assert_eq!(dump(&places.restored), dump(&places.store));
+    assert_eq!(open(&places.restored).group(7).unwrap().log_range(), 1..9);
+}
+
+/// The store has its snapshots elsewhere, and a file of the application in its directory.
+#[test]
+fn backup_has_the_files_of_the_store_and_leaves_them_unchanged() {
+    let places = Places::new();
+    make_store(&places.store);
+    let snapshots = places.store.with_file_name("snapshots");
+    fs::rename(places.store.join("snapshots"), &snapshots).unwrap();
+    fs::write(places.store.join("private.key"), "secret").unwrap();
+    let before = common::fingerprint(&places.store);
+
+    assert_eq!(places.backup().code, LOST, "without the snapshot file");
+    let inside = Places::run("backup", &places.store, &places.store.join("db/backup"));
+    assert_eq!(inside.code, FAILED, "{inside}");
+    let [backup, snapshots] = [&places.backup, &snapshots].map(|path| path.to_str().unwrap());
+    let output = on(&places.store, &["backup", backup, "--snapshots", snapshots]);
+
+    assert_eq!(output.code, 0, "{output}");
+    assert!(common::fingerprint(&places.store) == before);
+    assert!(!places.backup.join("private.key").exists());
+    assert_eq!(places.restore().code, 0);
 }

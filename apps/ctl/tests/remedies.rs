@@ -113,7 +113,7 @@ fn snapshot_in_an_unnamed_directory_is_not_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let store = new_store(dir.path());
     fs::rename(store.join("snapshots"), dir.path().join("elsewhere")).unwrap();
-    // An open with the default options, as that of `backup`, leaves an empty directory.
+    // An open with the default options leaves an empty directory.
     fs::create_dir(store.join("snapshots")).unwrap();
     let before = common::contents(&store);
 

@@ -98,8 +98,8 @@ impl Db {
 fn replace_wal_links(path: &Path) -> Result<()> {
     for (_, wal) in wal_files::list(path)? {
         let copy = wal.with_extension("copy");
-        let copied = incremental::copy(&wal, &copy).and_then(|()| fs::rename(&copy, &wal));
-        copied.map_err(|e| Error::io("copy", &wal, e))?;
+        incremental::copy(&wal, &copy)?;
+        fs::rename(&copy, &wal).map_err(|e| Error::io("rename", &copy, e))?;
     }
     sync_dir(path)
 }

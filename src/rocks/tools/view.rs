@@ -16,7 +16,7 @@ use rocksdb::DB;
 use super::wal_cuts::consistent_prefix;
 use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, ErrorKind, Reason, Result};
-use crate::files::copy::copy_writable;
+use crate::files::copy::file::copy_writable;
 use crate::files::fs::{DATABASE_DIR, list, list_numbered, remove_file, write_whole};
 use crate::files::wal_dir;
 use crate::rocks::db::Db;
@@ -82,8 +82,7 @@ impl DatabaseView {
         copy_database(&db_dir, &copy_dir)?;
         let wal_dir = wal_dir::find(dir)?;
         for (_, wal) in wal_files::list(&wal_dir)? {
-            copy_writable(&wal, &same_name_in(&wal, &copy_dir))
-                .map_err(|e| Error::io("copy", &wal, e))?;
+            copy_writable(&wal, &same_name_in(&wal, &copy_dir))?;
         }
 
         let mut view = DatabaseView {
@@ -263,12 +262,12 @@ fn copy_database(from: &Path, to: &Path) -> Result<()> {
         }
 
         let target = to.join(file_name);
-        let result = if name.ends_with(".sst") || name.ends_with(".blob") {
+        if name.ends_with(".sst") || name.ends_with(".blob") {
             std::os::unix::fs::symlink(&path, &target)
+                .map_err(|e| Error::io("create", &target, e))?;
         } else {
-            copy_writable(&path, &target)
-        };
-        result.map_err(|e| Error::io("copy", &path, e))?;
+            copy_writable(&path, &target)?;
+        }
     }
     Ok(())
 }

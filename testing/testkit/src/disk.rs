@@ -237,6 +237,39 @@ impl Disk {
         run(mount.arg(self.mount_point()))
     }
 
+    /// Makes the disk read-only.
+    ///
+    /// # Errors
+    ///
+    /// A file is open for writing.
+    pub fn make_read_only(&self) -> Result<(), String> {
+        let mut mount = Command::new("mount");
+        run(mount.args(["-o", "remount,ro"]).arg(self.mount_point()))
+    }
+
+    /// Mounts an overlay that keeps its files on this disk, where a later overlay finds them
+    /// again. Its layers are on two file systems and it has `xino=off`, so each mount gives its
+    /// directories new inode numbers.
+    ///
+    /// # Errors
+    ///
+    /// The kernel has no overlays.
+    pub fn overlay(&self) -> Result<Overlay, String> {
+        let lower = self.outside("lower");
+        let [upper, work] = ["upper", "work"].map(|name| self.mount_point().join(name));
+        let mount_point = self.outside("overlay");
+        for dir in [&lower, &upper, &work, &mount_point] {
+            std::fs::create_dir_all(dir).map_err(|e| e.to_string())?;
+        }
+
+        let [lower, upper, work] = [&lower, &upper, &work].map(|dir| dir.display());
+        let options = format!("lowerdir={lower},upperdir={upper},workdir={work},xino=off");
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "overlay", "-o", &options, "overlay"]);
+        run(mount.arg(&mount_point))?;
+        Ok(Overlay { mount_point })
+    }
+
     /// Mounts a copy of the image, as a snapshot of a volume would be.
     pub fn snapshot(&mut self) -> Result<Disk, String> {
         let mut copy = Disk::unmounted(&crate::scratch::memory_dir())?;
@@ -415,6 +448,20 @@ impl Disk {
     /// some files completely, in random order.
     pub fn write_back_some(&self, random: &mut fastrand::Rng, whole: bool) -> io::Result<()> {
         write_back_some(&self.mount_point(), random, whole)
+    }
+}
+
+/// A mounted [overlay](Disk::overlay). The drop unmounts it.
+pub struct Overlay {
+    /// The root of the overlay, which is the same for all overlays of a disk.
+    pub mount_point: PathBuf,
+}
+
+impl Drop for Overlay {
+    fn drop(&mut self) {
+        if let Err(e) = unmount(&self.mount_point) {
+            eprintln!("{e}");
+        }
     }
 }
 

@@ -9,21 +9,12 @@ use crate::exit::Exit;
 use crate::output::hex;
 
 pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
-    // Even a backup creates files in the store, because it opens the store.
+    // The backup shares files with the store, so both need the same owner.
     check_owner(&args.from)?;
 
-    let mut options = tools::options(&args.from).context("opening the store")?;
-    options.snapshot_dir.clone_from(&common.snapshots);
-    let store = RaftStore::open(&args.from, options).context("opening the store")?;
-
-    // Opening a group checks it, so a corrupt store is not copied.
-    for group in store.groups()? {
-        store.group(group).context("checking the store")?;
-    }
-
-    store.backup(&args.to)?;
-    let id = hex(&store.store_id()?);
-    store.close()?;
+    let snapshots = common.snapshots.as_deref();
+    let id = tools::backup(&args.from, snapshots, &args.to).context("making the backup")?;
+    let id = hex(&id);
 
     outln!("backup of store {id} in {}", args.to.display());
     Ok(Exit::Sound)

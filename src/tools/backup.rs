@@ -1,0 +1,57 @@
+//! Backups of closed stores.
+
+use std::path::Path;
+
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::Result;
+use crate::files::copy::{check_not_inside, copy_database};
+use crate::files::fs::{
+    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole,
+    default_snapshot_dir, make_dir,
+};
+use crate::files::wal_dir;
+use crate::rocks::offline;
+use crate::rocks::open::contents::{check_destination, require_store};
+use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, name_originals};
+
+/// Makes the same backup of a closed store as [`RaftStore::backup`](crate::RaftStore::backup), and
+/// returns the id of the store. It writes nothing to the store, which can thus be on a read-only
+/// mount. `snapshots` is the directory of the snapshot files if it is not the default one.
+///
+/// # Errors
+/// [`ErrorKind::Locked`]: the store is in use. Otherwise as
+/// [`RaftStore::open`](crate::RaftStore::open) and `RaftStore::backup`.
+pub fn backup(store: &Path, snapshots: Option<&Path>, dir: &Path) -> Result<[u8; 16]> {
+    require_store(store)?;
+    check_restored(store)?;
+    check_destination("backup", dir)?;
+
+    let _store_lock = Lock::shared(&store.join(LOCK_FILE))?;
+    let wal_dir = wal_dir::find(store)?;
+    let _wal_lock = wal_dir::lock(store, &wal_dir)?;
+
+    let database = store.join(DATABASE_DIR);
+    for copied_dir in [&database, &wal_dir] {
+        // The checks below report a missing database as corruption.
+        if copied_dir.exists() {
+            check_not_inside(copied_dir, dir)?;
+        }
+    }
+
+    let snapshots = snapshots.map_or_else(|| default_snapshot_dir(store), Path::to_owned);
+    create_whole(dir, "backup", |partial| {
+        make_dir(partial)?;
+        offline::write_marker_of_copy(store, &wal_dir, partial)?;
+        copy_database(store, partial)?;
+        copy_snapshots(&snapshots, partial)?;
+
+        // The copy has the same corrupt SST files, which its open must find before a compaction.
+        if store.join(CORRUPTION_FILE).exists() {
+            create_empty(&partial.join(CORRUPTION_FILE))?;
+        }
+
+        complete_backup(partial)
+            .map_err(|error| name_originals(error, partial, &database, &snapshots))
+    })
+}
