@@ -227,10 +227,12 @@ fn create_subdirectory(dir: &Path, parent: &Path) -> Result<PathBuf> {
 
 /// The identity of a store. A store keeps its identity when it is renamed, but a copy has another.
 struct Owner {
-    /// The inode of the database directory and, if the file system records it, its creation time.
-    id: String,
+    /// The inode of the database directory.
+    inode: u64,
+    /// The creation time of that directory since 1970, or 0 if its file system records none.
+    creation_nanos: u128,
     /// The device of the database directory. It tells the store from its image in a snapshot of the
-    /// file system, which has the same `id`. It is not stored, because it can change at a reboot.
+    /// file system, which has the same id. It is not stored, because it can change at a reboot.
     device: u64,
     /// The canonical path of the store's directory.
     path: PathBuf,
@@ -250,15 +252,33 @@ impl Owner {
         let creation_nanos = since_epoch.unwrap_or_default().as_nanos();
 
         Ok(Owner {
-            id: format!("{} {creation_nanos}", metadata.ino()),
+            inode: metadata.ino(),
+            creation_nanos,
             device: metadata.dev(),
             path: canonical(dir)?,
         })
     }
 
+    /// Returns the id in the file `owner`, which consists of the inode and the creation time.
+    fn id(&self) -> String {
+        format!("{} {}", self.inode, self.creation_nanos)
+    }
+
+    /// Returns whether `recorded_id` can be a former id of this store.
+    ///
+    /// An overlay with `xino=off` gives its directories other inodes at each mount, so the creation
+    /// time suffices where it is known. That is safe only on Linux, whose copies cannot keep it.
+    fn has_id(&self, recorded_id: &[u8]) -> bool {
+        if cfg!(target_os = "linux") && self.creation_nanos != 0 {
+            return recorded_id.ends_with(format!(" {}", self.creation_nanos).as_bytes());
+        }
+        recorded_id == self.id().as_bytes()
+    }
+
     /// Writes the file `owner`: a line with the id, and then the path.
     fn write(&self, wal_dir: &Path) -> Result<()> {
-        let text = [self.id.as_bytes(), b"\n", self.path.as_os_str().as_bytes()].concat();
+        let id = self.id();
+        let text = [id.as_bytes(), b"\n", self.path.as_os_str().as_bytes()].concat();
         write_with_checksum(&wal_dir.join(OWNER_FILE), &text)
     }
 
@@ -291,23 +311,34 @@ impl Owner {
         let path = PathBuf::from(OsStr::from_bytes(path));
 
         // A matching id is not enough, because a snapshot of the file system keeps the id. If the
-        // recorded path leads to a store with this id on another device, that store is the
-        // original.
-        let is_original = |other: Owner| other.id == self.id && other.device != self.device;
-        if recorded_id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
+        // recorded path leads to another directory with this id, that store is the original.
+        let is_original = |other: Owner| {
+            other.has_id(recorded_id) && (other.device, other.inode) != (self.device, self.inode)
+        };
+        if self.has_id(recorded_id) && !Owner::of(&path).is_ok_and(is_original) {
             return Ok(Some(path));
         }
+        Err(self.refusal(wal_dir, &path))
+    }
 
-        Err(Error(Reason::InvalidArgument {
-            field: "wal_dir",
-            reason: format!(
-                "the WALs in {} belong to the store in {}, and this is a copy; copy stores \
-                 with raft-rocks-ctl, or delete {} if the original no longer exists",
-                wal_dir.display(),
-                path.display(),
-                file.display()
-            ),
-        }))
+    /// Returns the error for WALs that belong to another store, whose path was `recorded_path`.
+    fn refusal(&self, wal_dir: &Path, recorded_path: &Path) -> Error {
+        let cause = if recorded_path == self.path {
+            "whose directory had another identity: a copy has replaced it, or its file system \
+             keeps no identities between mounts, as an overlay with xino=off may; keep the store \
+             on a volume that does"
+        } else {
+            "and this is a copy; copy stores with raft-rocks-ctl"
+        };
+
+        let reason = format!(
+            "the WALs in {} belong to the store in {}, {cause}, or delete {} if no other store \
+             uses these WALs",
+            wal_dir.display(),
+            recorded_path.display(),
+            wal_dir.join(OWNER_FILE).display()
+        );
+        Error::invalid("wal_dir", reason)
     }
 }
 

@@ -355,3 +355,20 @@ fn corrupt_log_is_cut_where_it_is() {
     // The log ends at entry 5 again.
     assert_intact(&devices.open(Some("wal")));
 }
+
+/// A copy takes the place of the store. The open cannot tell that from a file system that has
+/// forgotten the identity of the directory, so the error names both causes.
+#[test]
+fn store_with_another_identity_at_the_same_path_opens_after_the_remedy() {
+    let devices = Devices::new();
+    std::fs::rename(devices.path("store"), devices.path("former")).unwrap();
+    copy_store(&devices.path("former"), &devices.path("store"));
+    let owner = devices.log_dirs("wal")[0].join("owner");
+
+    let error = devices.refusal(Some("wal")).to_string();
+    assert!(error.contains("xino=off"), "{error}");
+    assert!(error.contains(&format!("delete {}", owner.display())));
+
+    std::fs::remove_file(owner).unwrap();
+    assert_intact(&devices.open(Some("wal")));
+}
