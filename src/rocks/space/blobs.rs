@@ -16,8 +16,8 @@ const COLLECT_ALL: [(&str, &str); 2] = [
 ];
 
 /// Returns whether a family has both blob files and tiered storage, so that the store must not
-/// compact it. RocksDB 11.8.1 counts the blobs of recent records as garbage then, and deletes their
-/// files (`CompactionOutputs::GetBlobGarbageMeter`).
+/// compact it. RocksDB 11.8.1 does not track the blobs of recent records then, and can make them
+/// unreadable (`CompactionOutputs::GetBlobGarbageMeter`).
 pub(super) fn would_compaction_lose_blobs(families: &Families, family: &str) -> Result<bool> {
     if families.blob_bytes(family) == 0 {
         return Ok(false);
