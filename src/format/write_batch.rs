@@ -6,6 +6,7 @@
 //! ```text
 //! batch    sequence number: 8, zero before the write | count of records: 4 | records
 //! put      tag of the column family | key length: varint | key | value length: varint | value
+//! log data 0x03 | length: varint | data    not counted as a record
 //! ```
 //!
 //! Integers of fixed length are little-endian. Encoding puts here saves a copy of each value and a
@@ -34,6 +35,9 @@ use crate::format::keys::{self, Meta};
 
 /// The length of a batch's header (sequence number and count of records), in bytes.
 pub(crate) const HEADER_LEN: usize = 12;
+
+/// The tag of data that RocksDB only writes to the WAL (`kTypeLogData` in `db/dbformat.h`).
+const LOG_DATA_TAG: u8 = 3;
 
 /// A batch without records.
 const EMPTY_BATCH: &[u8] = &[0; HEADER_LEN];
@@ -556,6 +560,19 @@ impl<'a> BatchJoiner<'a> {
             self.count += count_of(header);
             self.make_mut().extend_from_slice(records);
         }
+    }
+
+    /// Adds data that reaches only the WAL. It takes no sequence number, and a recovery skips it.
+    pub(crate) fn append_log_data(&mut self, data: &[u8]) {
+        // Allocate once, so that a few more bytes do not double the buffer of a large write.
+        let uncopied_len = self.uncopied.map_or(0, <[u8]>::len);
+        let record_len = 1 + prost::length_delimiter_len(data.len()) + data.len();
+        self.bytes.reserve_exact(uncopied_len + record_len);
+
+        let buffer = self.make_mut();
+        buffer.push(LOG_DATA_TAG);
+        put_varint(buffer, data.len());
+        buffer.extend_from_slice(data);
     }
 
     /// Returns the batch in RocksDB's format.

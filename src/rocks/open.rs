@@ -32,6 +32,7 @@ pub(crate) mod contents;
 pub(crate) mod fuzzing;
 pub(super) mod inspect;
 pub(super) mod manifest;
+mod note_search;
 pub(super) mod plan;
 pub(crate) mod read_only;
 pub(super) mod rocksdb_version;

@@ -5,7 +5,8 @@
 //! A thread takes the [`Writer`], and passes its batches to RocksDB as one atomic write. The data
 //! is then in the kernel, and survives the end of the process but not a power cut. [`Wal::sync`]
 //! makes all earlier writes durable, and records RocksDB's sequence number in the sync marker. A
-//! sync does not need the writer, so other writes can continue meanwhile.
+//! sync does not need the writer, so other writes can continue meanwhile. Later writes record the
+//! sync in the WAL too, by their [`notes`].
 //!
 //! # Switches
 //!
@@ -36,6 +37,7 @@
 mod chain;
 pub(crate) mod files;
 pub(super) mod length;
+pub(super) mod notes;
 pub(super) mod switch;
 pub(crate) mod timer;
 
@@ -65,6 +67,7 @@ use crate::rocks::space::disk::probe;
 use crate::rocks::wal::files as wal_files;
 use crate::rocks::wal::files::min_wal_number;
 use crate::rocks::wal::length::WalLength;
+use crate::rocks::wal::notes::SyncNotes;
 use crate::rocks::wal::switch::WalSwitch;
 use crate::rocks::wal::timer::CallTimer;
 
@@ -140,6 +143,7 @@ pub(super) struct OwnedWal {
     pub switch: WalSwitch,
     pub length: Mutex<WalLength>,
     pub marker: SyncMarker,
+    pub notes: SyncNotes,
 }
 
 /// The reason for a switch of the WAL.
@@ -224,6 +228,14 @@ impl Writer<'_> {
             }
         }
 
+        let is_empty = joined.bytes().len() == HEADER_LEN;
+        if is_empty {
+            return Ok(());
+        }
+        if let Some(owned) = &wal.owned {
+            owned.notes.add_if_due(&mut joined, wal.written_bytes());
+        }
+
         let mut batch = WriteBatch::from_data(joined.bytes());
         let len = joined.bytes().len() as u64;
         let BatchJoiner {
@@ -236,11 +248,6 @@ impl Writer<'_> {
         // `batch` is a copy of the buffer. Do not keep the memory of an unusually large write.
         if self.buffer.capacity() > JOIN_CAPACITY_MAX {
             *self.buffer = Vec::new();
-        }
-
-        let is_empty = len == HEADER_LEN as u64;
-        if is_empty {
-            return Ok(());
         }
 
         if let Layout::Borrowed = layout {
@@ -469,6 +476,7 @@ impl Wal {
         }
 
         if let Some(owned) = &self.owned {
+            owned.notes.record_sync(synced_sequence);
             owned
                 .marker
                 .record(synced_sequence)

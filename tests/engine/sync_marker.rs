@@ -2,6 +2,8 @@
 //! acknowledged writes and is refused; corruption after it hits unacknowledged writes, which are
 //! truncated.
 
+mod notes;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -193,8 +195,9 @@ pub fn used(log: &Path) -> usize {
         };
 
         // Byte 6 is the record type. The types 5 to 8 have the longer header, and 0 is unused
-        // space.
-        let recyclable = (5..=8).contains(&header[6]);
+        // space. The first record decides, because old data can look like a plain header.
+        let has_long_header = |header: &[u8]| (5..=8).contains(&header[6]);
+        let recyclable = has_long_header(&bytes);
         let header_len = if recyclable {
             RECYCLED_HEADER_LEN
         } else {
@@ -206,7 +209,7 @@ pub fn used(log: &Path) -> usize {
         }
 
         let is_own = if recyclable {
-            header[PLAIN_HEADER_LEN..] == number.to_le_bytes()
+            has_long_header(header) && header[PLAIN_HEADER_LEN..] == number.to_le_bytes()
         } else {
             header[6] != 0
         };

@@ -11,6 +11,7 @@
 use byteorder::{BigEndian, ByteOrder};
 
 use crate::format::record::STORE_VERSION;
+use crate::format::sync_note::NoteKey;
 
 const MAGIC: [u8; 7] = *b"RRSYNC\0";
 pub(crate) const VERSION_OFFSET: usize = MAGIC.len();
@@ -69,7 +70,8 @@ pub(crate) struct MarkerRecord {
     pub database_id: DatabaseId,
     /// Grows with every write; the slot with the higher counter is newer.
     pub counter: u64,
-    /// The last of RocksDB's sequence numbers that a completed sync covered.
+    /// The last of RocksDB's sequence numbers that a completed sync covered. The marker of a
+    /// borrowed database has the number of the store's last such write instead.
     pub sequence: u64,
 }
 
@@ -100,6 +102,11 @@ impl MarkerRecord {
     /// The store's creation has then not finished, so the store holds no data of the application.
     pub(crate) fn is_of_creation(&self) -> bool {
         self.sequence == 0
+    }
+
+    /// Returns the key of the notes in this store's WAL.
+    pub(crate) fn note_key(&self) -> NoteKey {
+        NoteKey::new(&self.store_id, &self.database_id.0)
     }
 
     /// Returns the bytes with which a slot begins, as the module's introduction shows them.

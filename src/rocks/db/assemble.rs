@@ -22,6 +22,7 @@ use crate::rocks::options::AutoCompactions;
 use crate::rocks::records::Records;
 use crate::rocks::resources::Resources;
 use crate::rocks::wal::length::WalLength;
+use crate::rocks::wal::notes::SyncNotes;
 use crate::rocks::wal::switch::WalSwitch;
 use crate::rocks::wal::{OwnedWal, Wal};
 use crate::rocks::{borrowed_options, compatibility, format_record};
@@ -122,6 +123,7 @@ impl Recovered {
             dir: wal_dir.to_owned(),
             switch: WalSwitch::new(options),
             length: length.into(),
+            notes: SyncNotes::new(self.marker.last().note_key()),
             marker: self.marker,
         };
 

@@ -11,6 +11,7 @@ use crate::error::{Error, Reason, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
+use crate::format::sync_note::NoteKey;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::options::LEVEL_ZERO_SSTS_MAX;
 use crate::rocks::records::{check_len, learn_put_tag};
@@ -19,6 +20,7 @@ use crate::rocks::segments::map::Span;
 use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_ssts};
 use crate::rocks::space::rule::Purpose;
 use crate::rocks::wal::OwnedWal;
+use crate::rocks::wal::notes::SyncNotes;
 use crate::rocks::wal::switch::WalSwitch;
 
 /// A length must fit into 32 bits together with the 8 bytes that RocksDB appends to a key.
@@ -181,6 +183,7 @@ fn failed_sync_is_not_recorded() {
         switch: WalSwitch::new(&StoreOptions::default()),
         marker: SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
         length: Default::default(),
+        notes: SyncNotes::new(NoteKey::new(&[0; 16], &[0; 36])),
     });
     assert!(db.families.rocks.latest_sequence_number() > 0);
 

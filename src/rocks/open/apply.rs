@@ -22,7 +22,9 @@ use rocksdb::DB;
 use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
-use super::read_only::{self, check_recovery, explain, plan_of, plan_of_repair};
+use super::read_only::{
+    self, check_recovery, explain, plan_of, plan_of_checkpoint, plan_of_repair,
+};
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
 use crate::error::Result;
 use crate::files::fs::{
@@ -520,7 +522,7 @@ impl Db {
         let db_dir = dir.join(DATABASE_DIR);
         // A backup has its WALs in the directory of its database.
         let wal_dir = &db_dir;
-        let plan = plan_of(dir, wal_dir)?;
+        let plan = plan_of_checkpoint(dir, wal_dir)?;
         change_files(dir, &plan)?;
 
         let rocks = read_only::open(&db_dir, wal_dir, &plan.families)?;

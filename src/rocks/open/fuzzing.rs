@@ -8,10 +8,13 @@
 use std::collections::BTreeSet;
 
 use super::manifest::{AbandonedTail, Manifest};
+use super::note_search;
 use super::sst_file::{self, FOOTER_CHECKSUM, FOOTER_LEN};
 use super::wal_scan::{self, BLOCK_LEN, HEADER_LEN, WAL_NUMBER_LEN};
+use crate::format::sync_note::NoteKey;
 
 /// Checks that a WAL is valid, and has the same writes, after the cut that an open would make.
+/// Also checks that a sync note is found after any bytes.
 pub fn fuzz_wal(input: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         // Take the WAL number from the first header, so that recyclable records can be valid.
@@ -25,6 +28,11 @@ pub fn fuzz_wal(input: &[u8]) -> bool {
         wal_scan::starts_with_record(bytes, number);
         wal_scan::has_unknown_record(bytes, number, prefix.end);
         wal_scan::hangs_rocksdb_at(bytes, prefix.end);
+
+        let key = NoteKey::new(&[0; 16], &[0; 36]);
+        let noted = note_search::last_synced(bytes, prefix.end, &key);
+        let extended = [bytes, &key.encode(7)].concat();
+        assert!(note_search::last_synced(&extended, prefix.end, &key) >= noted.max(7));
 
         let (valid_bytes, _) = bytes.split_at(prefix.end);
         assert_eq!(wal_scan::check(valid_bytes, number).as_ref(), Ok(&prefix));

@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
 use crate::files::sync_marker;
 use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord, Slot};
+use crate::format::sync_note::NoteKey;
 use crate::rocks::wal::files as wal_files;
 
 /// Everything that the plan depends on.
@@ -51,6 +52,26 @@ pub(super) struct DatabaseFiles {
 }
 
 impl Inspection {
+    /// Returns the last sequence number that the sync marker or a note records as synced.
+    pub(super) fn synced_sequence(&self) -> u64 {
+        let marked = self.marker.map_or(0, |(marker, _)| marker.sequence);
+        let InspectedDb::Present(files) = &self.database else {
+            return marked;
+        };
+
+        let noted = files.wals.iter().map(|wal| wal.noted_sequence);
+        noted.fold(marked, u64::max)
+    }
+
+    /// Hides the notes in the WALs from the plan.
+    pub(super) fn ignore_notes(&mut self) {
+        if let InspectedDb::Present(files) = &mut self.database {
+            for wal in &mut files.wals {
+                wal.noted_sequence = 0;
+            }
+        }
+    }
+
     /// Hides from the plan the SST files of entries that are missing, or have a corrupt footer or
     /// meta block. Returns whether there were any. The groups then report their lost entries.
     ///
@@ -100,12 +121,18 @@ pub(super) fn inspect(
 ) -> Result<Inspection> {
     let db_dir = dir.join(DATABASE_DIR);
     let marker = sync_marker::read(dir)?;
+    let note_key = marker.map(|(record, _)| record.note_key());
 
     let database = if let Some(name) = assumed_manifest {
-        read_database(&db_dir, wal_dir, Manifest::read(db_dir.join(name))?)?
+        read_database(
+            &db_dir,
+            wal_dir,
+            Manifest::read(db_dir.join(name))?,
+            note_key,
+        )?
     } else if manifest::has_current(&db_dir)? {
         let path = manifest::current_manifest(&db_dir)?;
-        read_database(&db_dir, wal_dir, Manifest::read(path)?)?
+        read_database(&db_dir, wal_dir, Manifest::read(path)?, note_key)?
     } else {
         let mut files = list_if_present(&db_dir)?.into_iter();
         InspectedDb::Absent {
@@ -124,7 +151,12 @@ pub(super) fn inspect(
 
 /// Inspects the database that `manifest` describes: reads its id, the ends of its SST files and the
 /// WALs that a recovery can need, and finds its orphans and abandoned edits.
-fn read_database(db_dir: &Path, wal_dir: &Path, manifest: Manifest) -> Result<InspectedDb> {
+fn read_database(
+    db_dir: &Path,
+    wal_dir: &Path,
+    manifest: Manifest,
+    note_key: Option<NoteKey>,
+) -> Result<InspectedDb> {
     let mut ssts = BTreeMap::new();
     let mut orphans = Vec::new();
     for (number, file) in list_numbered(db_dir, ".sst")? {
@@ -152,7 +184,7 @@ fn read_database(db_dir: &Path, wal_dir: &Path, manifest: Manifest) -> Result<In
 
     Ok(InspectedDb::Present(Box::new(DatabaseFiles {
         id: database_id(db_dir, &manifest)?,
-        wals: wals::scan(wal_dir, first_wal)?,
+        wals: wals::scan_with_notes(wal_dir, first_wal, note_key)?,
         manifest,
         abandoned_tail,
         ssts,

@@ -332,9 +332,9 @@ fn check_marker(inspection: &Inspection, files: &DatabaseFiles, sequence: u64) -
 }
 
 /// Checks that a recovery up to sequence number `recovered` includes all writes that the sync
-/// marker records as synced.
+/// marker or a note records as synced.
 fn check_synced(inspection: &Inspection, recovered: u64) -> Result<()> {
-    let synced = inspection.marker.map_or(0, |(marker, _)| marker.sequence);
+    let synced = inspection.synced_sequence();
     if recovered < synced {
         return Err(Error(Reason::AcknowledgedWritesLost { synced, recovered }));
     }

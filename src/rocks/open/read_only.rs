@@ -34,6 +34,19 @@ pub(crate) fn plan_assuming(
         .map_err(|e| explain(&dir.join(DATABASE_DIR), wal_dir, e))
 }
 
+/// Returns the plan for a new backup, whose WALs were copied while the store wrote to them.
+///
+/// The writer can overtake the copy within a WAL. The copy then has a hole, followed by notes that
+/// are true only of the original. The backup's sync marker alone says which writes it must have.
+pub(super) fn plan_of_checkpoint(dir: &Path, wal_dir: &Path) -> Result<Plan> {
+    let assumed_manifest = None;
+    let result = inspect(dir, wal_dir, assumed_manifest).and_then(|mut inspection| {
+        inspection.ignore_notes();
+        plan(&inspection)
+    });
+    result.map_err(|e| explain(&dir.join(DATABASE_DIR), wal_dir, e))
+}
+
 /// Returns the plan for a repair that replaces the SST files of the entries. It makes all checks of
 /// [`plan_of`], but tolerates such files that are missing or unreadable.
 pub(crate) fn plan_of_repair(dir: &Path, wal_dir: &Path) -> Result<Plan> {

@@ -29,7 +29,7 @@
 //! # Limits
 //!
 //! In two cases the scan cannot tell a torn write from corruption, and the plan decides with the
-//! help of the sync marker:
+//! help of the sync marker and the sync notes:
 //!
 //! - A power cut may lose a page in the middle of an unsynced write. The scan reports corruption.
 //! - In a recycled WAL, old bytes fill the missing part of a torn last write, so that it looks like
@@ -46,7 +46,7 @@ pub(crate) const BLOCK_LEN: usize = 32 << 10;
 pub(super) const HEADER_LEN: usize = 7;
 /// The length of the WAL number in a recyclable header.
 pub(super) const WAL_NUMBER_LEN: usize = 4;
-const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + WAL_NUMBER_LEN;
+pub(super) const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + WAL_NUMBER_LEN;
 
 /// The WAL number with which a file of plain records is read. Such records contain no number.
 pub(super) const NO_WAL_NUMBER: u64 = 0;
@@ -156,7 +156,7 @@ enum NoRecord {
 }
 
 /// Probable corruption of a WAL. An unsynced write that lost a page in a power cut looks the same;
-/// the sync marker decides.
+/// the sync marker and the sync notes decide.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WalCorruption {
     pub offset: usize,

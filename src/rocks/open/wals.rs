@@ -1,12 +1,14 @@
 //! Reads the WALs of a closed database, and checks that their sequence numbers have no gaps.
 //!
 //! [`wal_scan`] finds the valid prefix of each WAL. The rest may be a torn write or corruption; the
-//! sync marker decides which.
+//! sync marker and the sync notes in that rest decide which.
 
 use std::path::{Path, PathBuf};
 
+use super::note_search;
 use super::wal_scan::{self, ValidPrefix, WalCorruption};
 use crate::error::{CorruptionKind, Error, Result};
+use crate::format::sync_note::NoteKey;
 use crate::rocks::wal::files::list;
 
 /// A WAL and the result of its scan.
@@ -14,6 +16,8 @@ pub(crate) struct WalFile {
     pub number: u64,
     pub path: PathBuf,
     pub len: usize,
+    /// The highest sequence number that a note after the valid prefix declares as synced, or 0.
+    pub noted_sequence: u64,
     scan_result: std::result::Result<ValidPrefix, WalCorruption>,
 }
 
@@ -26,6 +30,17 @@ pub(crate) struct WalFile {
 /// # Errors
 /// A WAL cannot be read, would make RocksDB loop forever, or has a record of an unknown type.
 pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
+    let note_key = None;
+    scan_with_notes(dir, first, note_key)
+}
+
+/// Does the work of [`scan`]. With a `note_key`, also searches each WAL for notes after its valid
+/// records.
+pub(super) fn scan_with_notes(
+    dir: &Path,
+    first: u64,
+    note_key: Option<NoteKey>,
+) -> Result<Vec<WalFile>> {
     let mut wals = Vec::new();
     for (number, path) in list(dir)? {
         if number < first {
@@ -33,10 +48,11 @@ pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
         }
 
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        let wal = WalFile {
+        let mut wal = WalFile {
             number,
             path,
             len: bytes.len(),
+            noted_sequence: 0,
             scan_result: wal_scan::check(&bytes, number),
         };
 
@@ -52,6 +68,9 @@ pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
             return Err(wal.error_at(valid_len, expected, "a record of an unknown type"));
         }
 
+        if let Some(key) = &note_key {
+            wal.noted_sequence = note_search::last_synced(&bytes, valid_len, key);
+        }
         wals.push(wal);
     }
     Ok(wals)
