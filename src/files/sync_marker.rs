@@ -61,11 +61,15 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 /// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version
 /// wrote the file. [`Reason::Io`]: the file cannot be read.
 pub(crate) fn read(dir: &Path) -> Result<Option<(MarkerRecord, Slot)>> {
-    let path = path(dir);
-    let bytes = match fs::read(&path) {
+    read_file(&path(dir))
+}
+
+/// Reads the marker at `path`, as [`read`] does.
+pub(super) fn read_file(path: &Path) -> Result<Option<(MarkerRecord, Slot)>> {
+    let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(Error::io("read", &path, e)),
+        Err(e) => return Err(Error::io("read", path, e)),
     };
 
     if let Some(newest) = MarkerRecord::newest(&bytes) {
@@ -89,9 +93,14 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(MarkerRecord, Slot)>> {
 
 /// Creates or replaces the marker atomically and durably, with `record` in its first slot.
 pub(crate) fn write_new(dir: &Path, record: &MarkerRecord) -> Result<()> {
+    write_new_file(&path(dir), record)
+}
+
+/// Creates or replaces the marker at `path`, as [`write_new`] does.
+pub(super) fn write_new_file(path: &Path, record: &MarkerRecord) -> Result<()> {
     let mut bytes = record.encode().to_vec();
     bytes.resize(FILE_LEN, 0);
-    write_whole(&path(dir), ".tmp", &bytes)
+    write_whole(path, ".tmp", &bytes)
 }
 
 /// The sync marker of an open store.
@@ -144,7 +153,15 @@ impl SyncMarker {
         last: (MarkerRecord, Slot),
         policy: SyncMarkerPolicy,
     ) -> Result<Self> {
-        let path = path(dir);
+        SyncMarker::open_file(path(dir), last, policy)
+    }
+
+    /// Opens the marker at `path`, as [`SyncMarker::open`] does.
+    pub(super) fn open_file(
+        path: PathBuf,
+        last: (MarkerRecord, Slot),
+        policy: SyncMarkerPolicy,
+    ) -> Result<Self> {
         let file = File::options().write(true).open(&path);
         let file = file.map_err(|e| Error::io("open", &path, e))?;
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod assemble;
 mod backup;
+pub(crate) mod borrowed;
 mod close;
 mod coverage;
 pub(crate) mod empty_ranges;

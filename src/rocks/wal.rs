@@ -21,8 +21,9 @@
 //! - A *partial* switch has skipped a column family whose flush would have had to wait.
 //! - A manual compaction or a checkpoint is about to flush. This is the *awaited* flush.
 //!
-//! In a borrowed database, the store only writes and syncs; it has no switches and no sync marker.
-//! It cannot prevent a gap between two WALs there, so it detects one by a [`chain`].
+//! In a borrowed database, the store only writes and syncs; it has no switches and no notes. It
+//! cannot prevent a gap between two WALs there, so it detects one by a [`chain`]. The sync marker
+//! then records the chain's number.
 //!
 //! # Failures
 //!
@@ -105,8 +106,8 @@ pub(crate) struct Counters {
 ///    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
 /// 4. No write bypasses the WAL, and no files are ingested. Sequence numbers in the
 ///    live WALs are therefore contiguous, which the checks at open verify.
-/// 5. In a store's own database, a WAL is synced before the next one gets a record, and the sync
-///    marker records a sync before its writes are acknowledged.
+/// 5. In a store's own database, a WAL is synced before the next one gets a record. In any
+///    database, the sync marker records a sync before its writes are acknowledged.
 /// 6. Some calls of RocksDB flush at any moment, and so start a WAL without a sync of the old one.
 ///    Until that flush each write first syncs the earlier ones, which keeps invariant 5.
 pub(crate) struct Wal {
@@ -315,11 +316,19 @@ impl Wal {
         self.owned.as_ref().map(|owned| &*owned.dir)
     }
 
+    #[inline]
+    fn marker(&self) -> Option<&SyncMarker> {
+        match &self.owned {
+            Some(owned) => Some(&owned.marker),
+            None => self.chain.marker.as_ref(),
+        }
+    }
+
     pub(crate) fn counters(&self) -> Counters {
         Counters {
             wal_syncs: self.syncs.load(Ordering::Relaxed),
             wal_bytes: self.written_bytes(),
-            sync_marker_syncs: self.owned.as_ref().map_or(0, |owned| owned.marker.syncs()),
+            sync_marker_syncs: self.marker().map_or(0, SyncMarker::syncs),
             segments_sealed: self.switches(),
             segments_moved: self.compactions.moves.load(Ordering::Relaxed),
             segments_dropped: self.compactions.drops.load(Ordering::Relaxed),
@@ -330,7 +339,7 @@ impl Wal {
     /// durable.
     ///
     /// # Errors
-    /// [`Reason::InvalidArgument`]: the caller opened the database, so there is no sync marker.
+    /// [`Reason::InvalidArgument`]: the caller opened the database, so the store cannot copy it.
     pub(crate) fn synced(&self) -> Result<slot::MarkerRecord> {
         let owned = self.owned.as_ref().ok_or_else(|| {
             Error(Reason::InvalidArgument {
@@ -400,8 +409,9 @@ impl Wal {
         let sync = false;
         self.families.rocks.flush_wal(sync)?;
 
-        if let Some(owned) = &self.owned {
-            owned.length.lock().add(self.switches(), len);
+        match &self.owned {
+            Some(owned) => owned.length.lock().add(self.switches(), len),
+            None => self.chain.advance(),
         }
         Ok(())
     }
@@ -466,21 +476,23 @@ impl Wal {
             owned.length.lock().prepare_sync(&owned.dir);
         }
 
-        // Read the sequence number first. The sync may miss writes that arrive while it runs, so
-        // the marker must not cover them.
+        // Read the position first. The sync may miss writes that arrive while it runs, so the
+        // marker and the notes must not cover them.
         let rocks = &self.families.rocks;
-        let synced_sequence = rocks.latest_sequence_number();
+        let synced = match &self.owned {
+            Some(_) => rocks.latest_sequence_number(),
+            None => self.chain.written(),
+        };
         let sync = true;
         if let Err(e) = rocks.flush_wal(sync) {
             return Err(self.fail(self.families.failed(RocksOp::Sync)(e)));
         }
 
         if let Some(owned) = &self.owned {
-            owned.notes.record_sync(synced_sequence);
-            owned
-                .marker
-                .record(synced_sequence)
-                .map_err(|e| self.fail(e))?;
+            owned.notes.record_sync(synced);
+        }
+        if let Some(marker) = self.marker() {
+            marker.record(synced).map_err(|e| self.fail(e))?;
         }
         self.syncs.fetch_add(1, Ordering::Relaxed);
         drop(timed);
@@ -741,8 +753,8 @@ impl Wal {
     /// Returns an error if the store is poisoned. First poisons it if the background thread of the
     /// sync marker has failed.
     pub(crate) fn check_poison(&self) -> Result<()> {
-        if let Some(owned) = &self.owned
-            && let Err(e) = owned.marker.check()
+        if let Some(marker) = self.marker()
+            && let Err(e) = marker.check()
         {
             self.poison_with(PoisonCause::from(&e));
         }

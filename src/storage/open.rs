@@ -1,7 +1,9 @@
-//! The ways to open a store, and the choice of its snapshot directory.
+//! The ways to open a store.
+
+mod snapshot_dir;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use super::backup::check_restored;
@@ -10,19 +12,14 @@ use crate::config::{StoreOptions, SyncMarkerPolicy};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::fs::{
-    canonical, check_directory_path, default_snapshot_dir, list_if_present, snapshot_dir_of_family,
-    write_whole,
-};
-use crate::files::snapshot::{SnapshotDir, is_final};
+use crate::files::fs::{canonical, check_directory_path, default_snapshot_dir};
+use crate::files::snapshot::SnapshotDir;
 use crate::log::recovery;
 use crate::rocks::db::assemble::OpenMode;
+use crate::rocks::db::borrowed::History;
 use crate::rocks::db::{Database, Db};
 use crate::rocks::open::apply::PlannedOpen;
 use crate::rocks::open::contents::{self, IfMissing};
-
-/// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
-const OWNER_FILE: &str = "store-id";
 
 /// The store that a constructor accepts.
 #[derive(Clone, Copy, PartialEq)]
@@ -109,9 +106,10 @@ impl RaftStore {
     }
 
     /// Opens the store in a column family of a database that the caller opened. No other code may
-    /// write to this family. This store has no sync marker, and the checks before a writable open
-    /// are skipped, so the caller's recovery mode decides what corruption is detected. A database
-    /// that [`create`](Self::create) has made is refused.
+    /// write to this family. A database that [`create`](Self::create) has made is refused.
+    ///
+    /// RocksDB has recovered the database before the store sees it, and may have dropped writes. A
+    /// sync marker in the [snapshot directory](StoreOptions::snapshot_dir) reveals that loss.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// ([Durability]). They are checked once: later calls of `set_options` and families that
@@ -125,6 +123,9 @@ impl RaftStore {
     /// # Errors
     /// As [`RaftStore::open`]. Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the family is empty.
+    /// - [`ErrorKind::Corruption`]: the family lacks synced writes. If the database is an older
+    ///   copy that you have restored, create the empty file `restored` in the snapshot directory.
+    ///   The next open then accepts it, under a new [store id](Self::store_id).
     /// - [`ErrorKind::Locked`]: another store uses the same column family or snapshot directory.
     /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is
     ///   refused, or a store was poisoned since the database was opened. The text says whether
@@ -142,7 +143,7 @@ impl RaftStore {
     }
 
     /// Creates the store of a new node in an empty column family, as [`create`](Self::create) does
-    /// in a directory.
+    /// in a directory. The sync marker of an earlier store is replaced.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the family has a store with Raft state; no record has changed.
@@ -229,7 +230,7 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     // The database is a subdirectory of the store.
     let store_dir = db.families.path().parent().unwrap_or(dir);
     let default_dir = default_snapshot_dir(store_dir);
-    let snapshots = open_snapshot_dir(&db, &options, default_dir)?;
+    let snapshots = snapshot_dir::open(&db, &options, default_dir)?;
     RaftStore::start(db, snapshots, options)
 }
 
@@ -276,7 +277,7 @@ fn open_borrowed(
 
     // A family with data but no valid format record looks corrupt. For a new store, it is more
     // likely that the caller has named the wrong family.
-    let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
+    let mut db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
         Err(Error(Reason::Corruption {
             kind: CorruptionKind::FormatRecord,
             ..
@@ -288,11 +289,37 @@ fn open_borrowed(
     };
     expected.check(&db, &db.families.path().join(family), "open_with_db")?;
 
-    // Derive the default snapshot directory from the canonical path, so that every path to this
-    // database leads to the same snapshots.
-    let path = canonical(db.families.path()).unwrap_or_else(|_| db.families.path().to_owned());
-    let snapshots = open_snapshot_dir(&db, &options, snapshot_dir_of_family(&path, family))?;
+    let snapshots = adopt_borrowed(&mut db, &options, expected)?;
     RaftStore::start(db, snapshots, options)
+}
+
+/// Refuses a borrowed family that has lost synced writes. Otherwise prepares it for writes, and
+/// returns its locked snapshot directory, which holds the sync marker.
+fn adopt_borrowed(db: &mut Db, options: &StoreOptions, expected: Expected) -> Result<SnapshotDir> {
+    let dir = match &options.snapshot_dir {
+        Some(dir) => dir.clone(),
+        None => snapshot_dir::default_of_borrowed(db)?,
+    };
+    let history = match db.check_history(&dir) {
+        // No Raft state is left, and the caller asks for the store of a new node.
+        Err(Error(Reason::BorrowedWritesLost { .. })) if expected == Expected::New => {
+            History::Abandoned
+        }
+        checked => checked?,
+    };
+
+    let is_writable = db.adopt_family()?;
+    let snapshots = snapshot_dir::open(db, options, dir)?;
+    if !is_writable {
+        return Ok(snapshots);
+    }
+
+    if history == History::Abandoned {
+        db.renew_store_id()?;
+        snapshot_dir::record_owner(db, options)?;
+    }
+    db.start_marker(snapshots.path())?;
+    Ok(snapshots)
 }
 
 /// Refuses the options that a store cannot honour in a database that the caller has opened.
@@ -388,54 +415,4 @@ fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()
         Some(dir) => contents::check_option_dir("snapshot_dir", dir, store),
         None => Ok(()),
     }
-}
-
-/// Creates and locks the configured snapshot directory, or else `default`. In a configured
-/// directory, also writes the store's id to `OWNER_FILE`.
-///
-/// A store deletes the snapshot files that none of its records refers to. It must therefore refuse
-/// a configured directory whose files belong to another store.
-fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Result<SnapshotDir> {
-    let Some(dir) = &options.snapshot_dir else {
-        return SnapshotDir::open(&default);
-    };
-
-    let id = format!("{:032x}\n", u128::from_be_bytes(db.records.store_id()?));
-    let owner_file = dir.join(OWNER_FILE);
-    if std::fs::read(&owner_file).is_ok_and(|found| found == id.as_bytes()) {
-        return SnapshotDir::open(dir);
-    }
-
-    // The owner file is missing or has another id. The directory may still belong to this store,
-    // because a repair or a restore changes the id. Accept it if it has no snapshot files, or if a
-    // record refers to one of them.
-    let files = snapshot_files(dir)?;
-    let groups = db.records.groups()?;
-    let has_file_here = |group: &u64| match recovery::snapshot_file(db, *group) {
-        Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
-        // An unreadable record must not fail the whole store. The open of its group reports it.
-        Err(_) => true,
-    };
-    if !files.is_empty() && !groups.iter().any(has_file_here) {
-        let reason = format!(
-            "{} holds snapshot files of another store; name a directory for this store alone, or delete \
-             the files if their store no longer exists",
-            dir.display()
-        );
-        return Err(Error::invalid("snapshot_dir", reason));
-    }
-
-    let snapshots = SnapshotDir::open(dir)?;
-    // A failure to record the owner is only logged, so that a full disk cannot prevent the open.
-    if let Err(e) = write_whole(&owner_file, ".tmp", id.as_bytes()) {
-        log::warn!("the snapshot directory does not name its store: {e}");
-    }
-    Ok(snapshots)
-}
-
-/// Returns the names of the complete snapshot files in a directory.
-fn snapshot_files(dir: &Path) -> Result<Vec<String>> {
-    let paths = list_if_present(dir)?.into_iter();
-    let names = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
-    Ok(names.filter(|name| is_final(name)).collect())
 }

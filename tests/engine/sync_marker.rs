@@ -2,12 +2,12 @@
 //! acknowledged writes and is refused; corruption after it hits unacknowledged writes, which are
 //! truncated.
 
+mod borrowed;
 mod notes;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use crate::common::deadline::LoopDeadline;
 use crate::common::sync_marker_file;
@@ -16,7 +16,6 @@ use crate::common::{
 };
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
-use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{
     Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy,
 };
@@ -612,19 +611,4 @@ fn marker_covers_every_acknowledged_write() {
         open_error(copied.path()),
         Error(Reason::AcknowledgedWritesLost { .. })
     ));
-}
-
-#[test]
-fn database_of_the_application_has_no_marker() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut options = rocksdb::Options::default();
-    options.create_if_missing(true);
-    let db = Arc::new(DB::open_cf(&options, dir.path().join("application"), ["default"]).unwrap());
-
-    let store = RaftStore::open_or_create_with_db(db, "default", unsynced()).unwrap();
-    store.group(0).unwrap().append(&entries(1..3, 1)).unwrap();
-    store.close().unwrap();
-
-    assert!(!dir.path().join("sync-marker").exists());
-    assert!(!dir.path().join("application/sync-marker").exists());
 }

@@ -1,6 +1,6 @@
 //! Power cuts just after RocksDB has started a new WAL in a database of the application.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,6 +35,8 @@ fn apply_and_cut(dir: &Path, losing_wals: usize) {
     let batch = log.batch().set_hard_state(&hard_state(1, 1, 2));
     batch.append(&entries(1..3, 1)).write().unwrap();
     let synced_len = wal_files_in(dir)[0].metadata().unwrap().len();
+    let marker = dir.with_file_name("db.raft-snapshots-raft/borrowed-sync-marker");
+    let synced_marker = fs::read(&marker).unwrap();
 
     let apply = |index: u64| {
         let batch = log.batch().put("rows", index.to_string(), "");
@@ -48,6 +50,8 @@ fn apply_and_cut(dir: &Path, losing_wals: usize) {
     drop(log);
     drop(store);
 
+    // The drop has synced the last writes, which a power cut would have prevented.
+    fs::write(marker, synced_marker).unwrap();
     let wals = wal_files_in(dir);
     assert_eq!(wals.len(), 2);
     for (wal, len) in wals.iter().zip([synced_len, 0]).take(losing_wals) {

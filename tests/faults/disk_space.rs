@@ -6,6 +6,7 @@
 mod application;
 mod large_changes;
 mod random;
+mod volumes;
 
 use std::io::Write;
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::borrowed::not_borrowable;
 use super::{Database, Db, Locks};
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
@@ -11,8 +12,6 @@ use crate::error::{Error, Reason, Result};
 use crate::files::fs::{LOCK_FILE, canonical};
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{self, SyncMarker};
-use crate::format::keys;
-use crate::format::write_batch::BatchEncoder;
 use crate::rocks::families::claim::FamilyClaim;
 use crate::rocks::families::{Families, Ownership};
 use crate::rocks::health::SstHealth;
@@ -25,7 +24,7 @@ use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::notes::SyncNotes;
 use crate::rocks::wal::switch::WalSwitch;
 use crate::rocks::wal::{OwnedWal, Wal};
-use crate::rocks::{borrowed_options, compatibility, format_record};
+use crate::rocks::{borrowed_options, compatibility};
 
 /// The file that RocksDB keeps open and locked while it can write.
 const ROCKSDB_LOCK_FILE: &str = "LOCK";
@@ -151,8 +150,8 @@ impl Db {
         Ok(Db::new(wal, records, Vec::new(), Locks::default()))
     }
 
-    /// Opens the store in a column family of a database that the caller has opened. Creates the
-    /// store if the family is empty and `if_missing` allows it.
+    /// Wraps a column family of a database that the caller has opened, and writes nothing. The
+    /// family may be empty if `if_missing` allows it. [`super::borrowed`] has the further steps.
     ///
     /// Refuses a missing family, a family that another store uses, a store's own database, and
     /// options that are not known to be safe.
@@ -205,72 +204,7 @@ impl Db {
         let wal = Wal::new(families, health, presence, owned_wal);
         let db = Db::new(wal, records, Vec::new(), Locks::default());
 
-        db.adopt_family(column_family, if_missing)?;
+        db.check_family(if_missing)?;
         Ok(db)
     }
-
-    /// Checks that a borrowed column family contains a store, or creates a store if the family is
-    /// empty and `if_missing` allows it. Refuses a store whose write chain has a gap. Unless the
-    /// database is read-only, also checks that it can delete ranges, and syncs its WAL.
-    fn adopt_family(&self, column_family: &str, if_missing: IfMissing) -> Result<()> {
-        let stored_format = self.records.record(keys::FORMAT)?;
-        match &stored_format {
-            // `with_db` recognises a store's own database by its families, but a caller can leave
-            // those out of a read-only open.
-            Some(record) if format_record::decode(record)?.owns_database => {
-                return Err(not_borrowable());
-            }
-            Some(_) => {}
-            // A family without a format record must be empty.
-            None => {
-                let _ = self.records.scan_records(b"", None, |key, _| {
-                    let found = format!("none, but a key {}", keys::display(key));
-                    Err(format_record::corrupt("a format record", found))
-                })?;
-            }
-        }
-
-        let is_new = stored_format.is_none();
-        if is_new && if_missing == IfMissing::Refuse {
-            let path = self.families.path().join(column_family);
-            return Err(Error(Reason::StoreMissing {
-                path,
-                call: "create_with_db",
-            }));
-        }
-
-        let links = keys::LINKS;
-        let resume_chain = |key: &[u8], _value: &[u8]| self.wal.chain.resume_from(key);
-        let _ = self
-            .records
-            .scan_records(links.start, Some(links.end), resume_chain)?;
-
-        // This check tries a range deletion, so it must wait until the family is known to have no
-        // keys of the application.
-        let is_writable =
-            borrowed_options::check_range_deletion(&self.families.rocks, column_family)?;
-
-        if is_new {
-            let mut changes = BatchEncoder::default();
-            let owns_database = false;
-            let record = format_record::generate(owns_database)?;
-            self.records
-                .put_record(&mut changes, keys::FORMAT, &record)?;
-            self.write(&[changes.finish()])?;
-        }
-
-        if is_writable {
-            // An earlier store in this database may have left unsynced writes. Make them durable
-            // before the caller reads them and acts on them.
-            self.wal.sync()?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the error for an attempt to borrow a store's own database.
-fn not_borrowable() -> Error {
-    let reason = "this is the database of a store that owns its directory; close it, and pass that \
-                  directory to RaftStore::open";
-    Error::invalid("db", reason)
 }

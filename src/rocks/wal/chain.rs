@@ -8,6 +8,9 @@
 //! Each write of the store therefore puts a key with its number, a *link*, and deletes the link of
 //! the write before it. An intact family has one link. A lost write leaves its predecessor's link
 //! in place, so a later write that survives makes it two.
+//!
+//! The loss of the last writes leaves one link. The sync marker reveals that loss, because it has
+//! the number of the last synced write.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,15 +18,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rocksdb::WriteBatch;
 
 use crate::error::{CorruptionKind, Error, Result};
+use crate::files::sync_marker::SyncMarker;
 use crate::format::keys;
 use crate::rocks::families::Families;
 
 /// The end of the write chain.
 #[derive(Default)]
 pub(in crate::rocks) struct WriteChain {
-    /// The number of the last write, or 0 before the first. Only the open and the holder of the
-    /// WAL's writer use it.
+    /// The number of the last write that RocksDB has accepted, or 0 before the first. Only the open
+    /// and the holder of the WAL's writer change it.
     last: AtomicU64,
+    /// `None` during the open, in a read-only database, and if the disk had no space for the file.
+    pub(in crate::rocks) marker: Option<SyncMarker>,
 }
 
 impl WriteChain {
@@ -48,13 +54,24 @@ impl WriteChain {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Makes `batch` the next write of the chain.
+    /// Returns the number of the last write. A sync that begins after this call covers that write.
+    pub(in crate::rocks) fn written(&self) -> u64 {
+        self.last.load(Ordering::Acquire)
+    }
+
+    /// Makes `batch` the next write of the chain. Call [`Self::advance`] once it is written.
     pub(super) fn extend(&self, families: &Families, batch: &mut WriteBatch) -> Result<()> {
         let family = families.handle(families.raft_family())?;
-        let previous = self.last.fetch_add(1, Ordering::Relaxed);
+        let previous = self.written();
 
         batch.delete_cf(&family, keys::link(previous));
         batch.put_cf(&family, keys::link(previous.wrapping_add(1)), []);
         Ok(())
+    }
+
+    /// Counts the write of the last [`Self::extend`], which has reached the kernel. Counting it
+    /// earlier would let a concurrent sync record a write that it has not covered.
+    pub(super) fn advance(&self) {
+        self.last.fetch_add(1, Ordering::Release);
     }
 }
