@@ -1,8 +1,8 @@
 //! RocksDB: the database handle, and the checks of the database's files before they are written.
 //!
 //! A store either has its *own* database, or uses one column family of a *borrowed* database that
-//! the application has opened. Only an own database has segments, a sync marker and checks of its
-//! files at the open.
+//! the application has opened. Only an own database has segments, and checks of its files at the
+//! open.
 //!
 //! # Terms
 //!
