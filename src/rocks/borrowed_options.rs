@@ -262,13 +262,11 @@ pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
     #[cfg(rust_rocksdb)]
     let batch = &batch;
 
-    let is_unsupported = |e: &rocksdb::Error| e.kind() == ErrorKind::NotSupported;
     match rocks.write(batch) {
         Ok(()) => Ok(true),
         Err(e) if !is_unsupported(&e) => Err(database_error(RocksOp::Write, rocks.path())(e)),
-        // A database that supports no sync either is read-only. That is safe: the store can be
-        // read, and will never acknowledge a write.
-        Err(_) if rocks.flush_wal(true).is_err_and(|e| is_unsupported(&e)) => Ok(false),
+        // A read-only database is safe: the store can be read, and will never acknowledge a write.
+        Err(_) if is_read_only(rocks) => Ok(false),
         Err(e) => Err(Error(Reason::InvalidArgument {
             field: "db",
             reason: format!(
@@ -276,6 +274,16 @@ pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
             ),
         })),
     }
+}
+
+/// Returns whether the database is read-only, which shows in its refusal of a sync.
+pub(super) fn is_read_only(rocks: &DB) -> bool {
+    let sync = true;
+    rocks.flush_wal(sync).is_err_and(|e| is_unsupported(&e))
+}
+
+fn is_unsupported(error: &rocksdb::Error) -> bool {
+    error.kind() == ErrorKind::NotSupported
 }
 
 /// Returns the `OPTIONS` file with the highest number.

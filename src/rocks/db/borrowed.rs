@@ -92,7 +92,7 @@ impl Db {
         let synced = self.marked_writes(snapshot_dir)?.unwrap_or(0);
         let recovered = self.wal.chain.written();
         // A read-only database may rightly lag behind its writer, and acknowledges nothing.
-        if recovered >= synced || self.is_read_only() {
+        if recovered >= synced || borrowed_options::is_read_only(&self.families.rocks) {
             return Ok(History::Complete);
         }
 
@@ -101,13 +101,6 @@ impl Db {
             recovered,
             restored_file: borrowed_marker::restored_file(snapshot_dir),
         }))
-    }
-
-    /// Returns whether the database is read-only, which shows in its refusal of a sync.
-    fn is_read_only(&self) -> bool {
-        let sync = true;
-        let synced = self.families.rocks.flush_wal(sync);
-        synced.is_err_and(|e| e.kind() == rocksdb::ErrorKind::NotSupported)
     }
 
     /// Checks that the database can delete ranges, creates the store if the family is empty, and
