@@ -511,7 +511,8 @@ fn space_has_returned_when_a_reclaim_is_finished() {
 /// Regression: the entries for a follower that had died during its snapshot filled the disk.
 #[test]
 fn entries_for_a_follower_give_way_to_proposals() {
-    on_disks_for(Effort::Brief, 160, |disk| {
+    // The disk is smaller than the first limit of `CatchUps`, which is 128 MiB.
+    on_disks_for(Effort::Brief, 112, |disk| {
         let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
         let mut node = lead_waiting_learner(&log);
         let mut catch_ups = CatchUps::default();
