@@ -1,6 +1,7 @@
 //! The storage contract of raft-rs, checked on this crate's storage as it is, and reopened after
 //! every step; each test is named after its rule (`rule_02_...`). `model` compares random scripts
-//! with a model, `format_fixture` pins the format.
+//! with a model, `format_fixture` pins the format, and `released_fixtures` opens the stores of
+//! the releases.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,6 +14,7 @@ mod common;
 mod database_options;
 mod format_fixture;
 mod model;
+mod released_fixtures;
 mod rocks;
 
 use raft_storage_conformance::ReopenAfterEveryStep;

@@ -37,6 +37,8 @@ mod positions;
 mod proxy;
 mod queries;
 mod readiness;
+#[cfg(target_os = "linux")]
+mod released_fixtures;
 mod removals;
 mod replacements;
 mod restored_volumes;

@@ -1,4 +1,5 @@
-//! `DurableNode` on small disks. `make crash` runs the same tests with more rounds.
+//! `DurableNode` on small disks, and on the stores of the releases. `make crash` runs the same tests
+//! with more rounds.
 #![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
@@ -13,5 +14,6 @@ mod common;
 mod harness;
 
 mod disk_space;
+mod released_fixtures;
 
 raft_rocks_testkit::private_mounts!();

@@ -31,6 +31,7 @@ use tempfile::TempDir;
 mod log;
 #[path = "../../../../tests/common/process.rs"]
 mod process;
+mod released_fixtures;
 mod v0_10;
 mod v0_9;
 
