@@ -648,7 +648,7 @@ fn restore(storage: &RaftMachineStorage) -> Result<()> {
                     batch = batch.put(ROWS, encode([key]), encode([value]));
                 }
             }
-            batch.write()?;
+            batch.write_unsynced()?;
         }
     }
 

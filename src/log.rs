@@ -4,6 +4,8 @@
 //! - A write is validated and encoded in [`batch`], and reaches the disk through [`group_commit`].
 //! - A read takes indexes and terms from [`group_state`], and recent entries from [`entry_cache`].
 //!   Older entries come from RocksDB, optionally on the thread of [`async_fetch`].
+//! - [`safeguards`] and [`member_history`] have the facts by which the store refuses the mistakes of
+//!   a node's loop.
 //! - [`recovery`] loads and verifies a group when it is opened. Afterwards, [`scrub`] looks for
 //!   corruption in the background, and [`watchdog`] for deleted files and slow writes.
 
@@ -13,9 +15,11 @@ pub(crate) mod entry_cache;
 pub(crate) mod fetch_result;
 pub(crate) mod group_commit;
 pub(crate) mod group_state;
+pub(crate) mod member_history;
 pub(crate) mod metadata;
 pub(crate) mod raft_log;
 pub(crate) mod recovery;
+pub(crate) mod safeguards;
 pub(crate) mod scrub;
 pub(crate) mod term_index;
 pub(crate) mod watchdog;

@@ -113,6 +113,21 @@ pub struct FirstIndex {
     /// The term at the truncated index.
     #[prost(uint64, tag = "3")]
     pub truncated_term: u64,
+    /// The members before the applied configuration changes of the log, by ascending index. The
+    /// list may have gaps. It is in this record because a compaction ends the use of an item.
+    #[prost(message, repeated, tag = "4")]
+    pub former_members: Vec<FormerMembers>,
+}
+
+/// The configuration that a change has replaced.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FormerMembers {
+    /// The index of the change.
+    #[prost(uint64, tag = "1")]
+    pub change: u64,
+    /// The configuration at the index before it.
+    #[prost(message, required, tag = "2")]
+    pub members: ConfState,
 }
 
 /// The payload of `/raft/last_index`.
@@ -164,6 +179,27 @@ pub struct ConfState {
     pub auto_leave: bool,
 }
 
+impl ConfState {
+    /// Returns the ids of the members, by their roles.
+    pub(crate) fn id_lists(&self) -> [&[u64]; 4] {
+        [
+            &self.voters,
+            &self.learners,
+            &self.voters_outgoing,
+            &self.learners_next,
+        ]
+    }
+
+    /// Returns the ids of all members. A joint configuration repeats some.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
+        self.id_lists().into_iter().flatten().copied()
+    }
+
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.ids().any(|member| member == id)
+    }
+}
+
 /// The payload of `/raft/conf_state`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct AppliedConfState {
@@ -179,6 +215,41 @@ pub struct AppliedConfState {
     /// in an old SST file, and each lookup would search all newer files first.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
+    /// The node whose votes the group holds, if it is known.
+    #[prost(message, optional, tag = "4")]
+    pub owner: Option<Owner>,
+    /// Whether the last started node has kept its data in another database.
+    #[prost(bool, tag = "5")]
+    pub has_external_data: bool,
+    /// The index of a snapshot whose rows have not been imported completely. It counts only while
+    /// that snapshot is the stored one.
+    #[prost(uint64, optional, tag = "6")]
+    pub unimported_snapshot: Option<u64>,
+}
+
+/// A node, and the store on which it has started.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Owner {
+    /// The Raft id of the node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The first 8 bytes of the store id.
+    #[prost(fixed64, tag = "2")]
+    pub store_id_high: u64,
+    /// The other 8 bytes.
+    #[prost(fixed64, tag = "3")]
+    pub store_id_low: u64,
+}
+
+impl Owner {
+    pub(crate) fn new(node: u64, store_id: [u8; 16]) -> Self {
+        let store_id = u128::from_be_bytes(store_id);
+        Owner {
+            node,
+            store_id_high: (store_id >> 64) as u64,
+            store_id_low: store_id as u64,
+        }
+    }
 }
 
 /// The payload of `/raft/uncommit_index`.

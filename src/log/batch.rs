@@ -34,6 +34,7 @@ use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
 };
+use crate::format::rows;
 use crate::format::write_batch::{BatchEncoder, EncodedBatch, EntryOp};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::{GroupState, Violation};
@@ -153,6 +154,14 @@ impl IncomingSnapshot {
             file: Some(file),
         }
     }
+
+    /// Returns whether the data is an export of rows.
+    fn is_export(&self) -> bool {
+        match &self.file {
+            Some(file) => file.is_export(),
+            None => rows::is_export(&self.record.data),
+        }
+    }
 }
 
 /// The contents of one write; empty by default.
@@ -200,6 +209,11 @@ pub(crate) struct RareParts<'a> {
     /// The group whose [`OwnedFamilies`](crate::OwnedFamilies) make the `application` changes, or
     /// `None` for any other caller. An owned column family accepts changes only from its owner.
     pub family_owner: Option<u64>,
+    /// Whether the caller accepts that a power cut can lose the rows and the metadata.
+    pub is_unsynced: bool,
+    /// Whether the write records the start of a node.
+    pub records_start: bool,
+    pub import: Option<ImportStep>,
     /// For a `Ready` without entries, the data with which encoding detects that the caller has
     /// removed them with `Ready::take_entries`.
     taken_entries_check: Option<Expectations>,
@@ -209,6 +223,11 @@ impl RareParts<'_> {
     /// Returns the snapshots to install and to create.
     fn snapshots(&self) -> impl Iterator<Item = &IncomingSnapshot> {
         self.install.iter().chain(&self.create).map(Box::as_ref)
+    }
+
+    /// Returns whether the write changes rows or metadata.
+    fn has_data(&self) -> bool {
+        !self.application.is_empty() || !self.metadata.is_empty()
     }
 
     /// Estimates the size of the rows and the metadata records in the memtables.
@@ -324,6 +343,12 @@ impl<'a> Write<'a> {
         }
     }
 
+    /// Returns whether the write has rows or metadata, and its caller relies on their durability.
+    pub(crate) fn has_durable_data(&self) -> bool {
+        let rare_parts = self.rare_parts.as_deref();
+        rare_parts.is_some_and(|parts| parts.has_data() && !parts.is_unsynced)
+    }
+
     /// Returns whether the write may be published in memory before it is durable.
     ///
     /// That is safe if it has only metadata, keys of the application and a compaction. The first
@@ -344,6 +369,9 @@ impl<'a> Write<'a> {
             metadata: _,
             application: _,
             family_owner: _,
+            is_unsynced: _,
+            records_start: false,
+            import: None,
             taken_entries_check: None,
         }) = self.rare_parts.as_deref()
         else {
@@ -386,6 +414,9 @@ impl<'a> Write<'a> {
             metadata: rare_parts.metadata,
             application: rare_parts.application,
             family_owner: rare_parts.family_owner,
+            is_unsynced: rare_parts.is_unsynced,
+            records_start: rare_parts.records_start,
+            import: rare_parts.import,
             taken_entries_check: rare_parts.taken_entries_check,
         });
 
@@ -409,6 +440,14 @@ pub(crate) struct Rewind {
     pub conf_state: ConfState,
     /// The indexes of the configuration changes that are then no longer applied, ascending.
     pub conf_changes: Vec<u64>,
+}
+
+/// The first or the last write of an import of rows, with the index of the snapshot that was stored
+/// at its beginning. It has no effect on a snapshot that has been stored since.
+#[derive(Clone, Copy)]
+pub(crate) enum ImportStep {
+    Begin(u64),
+    End(u64),
 }
 
 /// A requested compaction.
@@ -538,17 +577,23 @@ pub(crate) fn encode(
     // Metadata can be the first record of a group, which then needs its state records as well.
     let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
     if changes_group || puts_metadata {
+        let next = &mut draft.next;
+        next.safeguards.record_started_node(&next.conf_state);
         draft.put_state_records(state)?;
     }
 
-    let sync = sync_needed(state, &draft, write);
+    // Each start raises the term again, and a later vote is synced together with the identity.
+    let sync = if rare_parts.records_start {
+        SyncNeed::No
+    } else {
+        sync_needed(state, &draft, write)
+    };
     if draft.has_compressed || draft.changes.position() > estimated_len {
         // Compression leaves a part of the buffer unused, and so does growth beyond the estimate.
         // The queue and the cache keep this buffer, so its unused capacity would waste memory.
         draft.changes.shrink_to_fit();
     }
 
-    let changes_other_keys = !rare_parts.application.is_empty() || !rare_parts.metadata.is_empty();
     let effect = Replacement {
         next: draft.next,
         appended: draft.appended,
@@ -557,7 +602,7 @@ pub(crate) fn encode(
     Ok(EncodedWrite {
         changes: Arc::new(draft.changes.finish()),
         sync,
-        is_empty: !changes_group && !changes_other_keys,
+        is_empty: !changes_group && !rare_parts.has_data(),
         unchanged_up_to: draft.unchanged_up_to,
         effect: Effect::Replace(Box::new(effect)),
     })
@@ -619,7 +664,8 @@ fn invalid_snapshot(record: &SnapshotRecord) -> Error {
 
 /// Returns the sync that a write needs. Entries, terms, votes and snapshots need one because raft
 /// acknowledges them, and a configuration because it may have no entry in the log. A node can
-/// recover its commit and applied indexes, so these need none.
+/// recover its commit and applied indexes, so these need none. Rows and metadata need one unless the
+/// write raises the applied index, because only then does a restarted node repeat it.
 fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> SyncNeed {
     let next = &draft.next;
     let same_snapshot = old.snapshot == next.snapshot;
@@ -641,7 +687,9 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> SyncNe
         && has_same_term_and_vote(&old.hard_state, &next.hard_state)
         && old.conf_state == next.conf_state;
 
-    if is_safe_to_lose && !write.must_sync {
+    let has_unrepeatable_data = write.has_durable_data() && next.applied == old.applied;
+
+    if is_safe_to_lose && !has_unrepeatable_data && !write.must_sync {
         SyncNeed::No
     } else {
         SyncNeed::ByPolicy
@@ -728,7 +776,7 @@ impl<'a> Draft<'a> {
             self.initialize(ConfState::clone(conf_state))?;
         }
         if let Some(snapshot) = &rare_parts.install {
-            self.install_snapshot(snapshot.record.clone())?;
+            self.apply_snapshot(snapshot, rare_parts)?;
         }
         if let Some(from) = rare_parts.truncate {
             self.truncate(from)?;
@@ -737,6 +785,9 @@ impl<'a> Draft<'a> {
         self.apply_entries(write, rare_parts)?;
         self.apply_hard_state(write)?;
 
+        if rare_parts.records_start {
+            self.next.record_start();
+        }
         if let Some(rewind) = &rare_parts.rewind {
             self.rewind(rewind);
         }
@@ -755,6 +806,7 @@ impl<'a> Draft<'a> {
         self.next
             .snapshot
             .take_if(|stored| Some(stored.index) == rare_parts.discard);
+        self.update_import_mark(rare_parts.import);
         if let Some(compact) = rare_parts.compact {
             self.compact(compact)?;
         }
@@ -774,6 +826,47 @@ impl<'a> Draft<'a> {
             .put_application(&mut self.changes, application_changes)
     }
 
+    /// Installs the snapshot of a write, and marks a received export of rows as not imported.
+    fn apply_snapshot(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+        rare_parts: &RareParts<'_>,
+    ) -> Result<()> {
+        let record = &snapshot.record;
+
+        // A skip within the log takes its members from the caller, and not from a leader.
+        let is_skip = rare_parts.discard == Some(record.index);
+        if is_skip && self.next.terms.term(record.index) == Some(record.term) {
+            self.check_observed_members(record.index, &record.conf_state)?;
+        }
+        self.install_snapshot(record.clone())?;
+
+        let is_received = rare_parts.initialize.is_none();
+        let needs_import = is_received && snapshot.is_export();
+        self.next.safeguards.unimported_snapshot = needs_import.then_some(record.index);
+        Ok(())
+    }
+
+    /// Sets or clears the mark of an incomplete import, which ends with its snapshot at the latest.
+    fn update_import_mark(&mut self, step: Option<ImportStep>) {
+        let stored = self.next.snapshot_index();
+        let mark = &mut self.next.safeguards.unimported_snapshot;
+        match step {
+            Some(ImportStep::Begin(index)) if index == stored => *mark = Some(index),
+            Some(ImportStep::End(index)) if index == stored => *mark = None,
+            _ => {}
+        }
+        mark.take_if(|index| *index != stored);
+    }
+
+    /// Refuses members for `index` that differ from those which `apply_conf_change` has shown.
+    fn check_observed_members(&self, index: u64, members: &ConfState) -> Result<()> {
+        let state = &self.next;
+        state
+            .member_history
+            .check(index, members, &state.unapplied_changes)
+    }
+
     /// Validates and appends all runs of entries of a write.
     ///
     /// A write that comes from a `Ready` is also refused if it begins the log of a group without
@@ -786,6 +879,9 @@ impl<'a> Draft<'a> {
             return Err(Error(Reason::ConfStateMissing { group: self.group }));
         }
 
+        if !write.entries.is_empty() {
+            check_term_is_stored(&self.next, write.hard_state.as_ref())?;
+        }
         for entries in std::iter::once(&write.entries).chain(&rare_parts.runs) {
             self.append(entries)?;
         }
@@ -888,6 +984,7 @@ impl<'a> Draft<'a> {
         next.hard_state.commit = record.index;
         next.applied = record.index;
         next.unapplied_changes.clear();
+        next.member_history = Arc::default();
         next.conf_state = Arc::new(record.conf_state.clone());
         next.snapshot = Some(Arc::new(record));
 
@@ -1065,12 +1162,11 @@ impl<'a> Draft<'a> {
     /// Sets the applied index, and `conf_state` as the result of all configuration changes up to
     /// that index. A restart needs both to match, so they are stored together (contract rule 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
-        let applies_conf_change = self
-            .next
-            .unapplied_changes
-            .first()
-            .is_some_and(|index| *index <= applied);
-        self.next.unapplied_changes.retain(|index| *index > applied);
+        // An outdated or unknown index has its own error.
+        if (self.next.applied..=self.next.last_index()).contains(&applied) {
+            self.check_observed_members(applied, conf_state)?;
+        }
+        let applies_conf_change = self.pass_conf_changes(conf_state, applied);
 
         if *self.next.conf_state != *conf_state {
             check_members(conf_state)?;
@@ -1086,6 +1182,26 @@ impl<'a> Draft<'a> {
             self.next.conf_state = Arc::new(conf_state.clone());
         }
         self.set_applied(applied)
+    }
+
+    /// Moves the unapplied changes up to `applied` to the history of the members. `conf_state` is
+    /// their result. Returns whether there were any.
+    fn pass_conf_changes(&mut self, conf_state: &ConfState, applied: u64) -> bool {
+        let next = &mut self.next;
+        let count = next
+            .unapplied_changes
+            .partition_point(|index| *index <= applied);
+        if count == 0 {
+            return false;
+        }
+        let changes = Vec::from_iter(next.unapplied_changes.drain(..count));
+
+        // A migration stores the final members before it copies the log, so they are not the ones
+        // before its changes. Only a running node has a change that leaves the members as they are.
+        let are_former = *next.conf_state != *conf_state || next.safeguards.started_node.is_some();
+        let former_members = are_former.then_some(&*next.conf_state);
+        Arc::make_mut(&mut next.member_history).pass(&changes, former_members);
+        true
     }
 
     /// Sets the applied index, and raises the commit index to it if necessary (contract rule 13).
@@ -1130,6 +1246,8 @@ impl<'a> Draft<'a> {
         if record.index >= self.next.applied {
             // The snapshot proves that the entries up to its index are applied, so record that too.
             self.set_conf_state(&record.conf_state, record.index)?;
+        } else {
+            self.check_observed_members(record.index, &record.conf_state)?;
         }
         self.next.snapshot = Some(Arc::new(record));
         Ok(())
@@ -1159,6 +1277,7 @@ impl<'a> Draft<'a> {
 
         self.delete_entries(first..to, POINT_DELETES_MAX)?;
         self.next.terms.compact(last_deleted);
+        Arc::make_mut(&mut self.next.member_history).compact(last_deleted);
         Ok(())
     }
 
@@ -1203,14 +1322,17 @@ impl<'a> Draft<'a> {
             next.creation_id = Some(CreationId::from_bytes(random_id()?));
         }
 
-        let first_of = |state: &GroupState| FirstIndex {
-            first_index: state.first_index(),
-            truncated_index: state.terms.truncated(),
-            truncated_term: state.terms.truncated_term(),
-        };
-        let first = first_of(next);
-        if is_new_group || first != first_of(old) {
-            encoder.put(&first)?;
+        let has_same_start = next.first_index() == old.first_index()
+            && next.terms.truncated_term() == old.terms.truncated_term()
+            && (Arc::ptr_eq(&next.member_history, &old.member_history)
+                || next.member_history.former() == old.member_history.former());
+        if is_new_group || !has_same_start {
+            encoder.put(&FirstIndex {
+                first_index: next.first_index(),
+                truncated_index: next.terms.truncated(),
+                truncated_term: next.terms.truncated_term(),
+                former_members: next.member_history.former().to_vec(),
+            })?;
         }
 
         let last_of = |state: &GroupState| LastIndex {
@@ -1234,12 +1356,18 @@ impl<'a> Draft<'a> {
             })?;
         }
 
-        if is_new_group || next.applied != old.applied || next.conf_state != old.conf_state {
+        let has_same_applied = next.applied == old.applied
+            && next.conf_state == old.conf_state
+            && next.safeguards == old.safeguards;
+        if is_new_group || !has_same_applied {
             let conf_state = ConfState::clone(&next.conf_state);
             encoder.put(&AppliedConfState {
                 conf_state,
                 applied: next.applied,
                 creation_id: next.creation_id,
+                owner: next.safeguards.owner,
+                has_external_data: next.safeguards.has_external_data,
+                unimported_snapshot: next.safeguards.unimported_snapshot,
             })?;
         }
 
@@ -1253,6 +1381,23 @@ impl<'a> Draft<'a> {
                 .delete_record(changes, &keys::meta(*group, SnapshotRecord::META)),
         }
     }
+}
+
+/// Refuses further entries of a started node that has not stored the term of its earlier ones, and
+/// does not store it with `hard_state` either. Such a loop stores no votes, so it could vote twice.
+fn check_term_is_stored(state: &GroupState, hard_state: Option<&HardState>) -> Result<()> {
+    let last_term = state.terms.last_term();
+    let stores_term = hard_state.is_some_and(|new| new.term >= last_term);
+    if stores_term || !state.lacks_term_of_started_node() {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "the log has an entry of term {last_term}, but the stored term is still {}; store each \
+         Ready with write_ready, which also stores its term and vote",
+        state.hard_state.term
+    );
+    Err(Error::invalid("entries", reason))
 }
 
 /// Refuses an entry that cannot directly follow the entry with index `last` and term `last_term`.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
 use crate::format::record::{ConfState, CreationId, HardState, SnapshotFile, SnapshotRecord};
+use crate::log::member_history::MemberHistory;
+use crate::log::safeguards::Safeguards;
 use crate::log::term_index::TermIndex;
 
 /// The state of one group after its last accepted write.
@@ -32,6 +34,8 @@ pub(crate) struct GroupState {
     /// The list has no record on disk: each open reads the unapplied entries and rebuilds it.
     pub unapplied_changes: Vec<u64>,
     pub snapshot: Option<Arc<SnapshotRecord>>,
+    pub member_history: Arc<MemberHistory>,
+    pub safeguards: Safeguards,
 }
 
 /// A violated invariant of a [`GroupState`], described for an error message.
@@ -52,6 +56,8 @@ impl GroupState {
             applied: 0,
             unapplied_changes: Vec::new(),
             snapshot: None,
+            member_history: Arc::default(),
+            safeguards: Safeguards::default(),
         }
     }
 
@@ -65,6 +71,41 @@ impl GroupState {
 
     pub(crate) fn commit(&self) -> u64 {
         self.hard_state.commit
+    }
+
+    /// Returns whether the log has an entry of a later term than the hard state. That happens if
+    /// the entries of a `Ready` are stored before its hard state, or without it.
+    #[inline]
+    fn is_term_behind(&self) -> bool {
+        self.hard_state.term < self.terms.last_term()
+    }
+
+    /// Returns whether a started node has stored entries, but not yet their term.
+    #[inline]
+    pub(crate) fn lacks_term_of_started_node(&self) -> bool {
+        self.is_term_behind() && self.safeguards.started_node.is_some()
+    }
+
+    /// Returns the hard state for a starting node, whose term is at least that of its last entry.
+    ///
+    /// With a lower term, the node would let a former leader overwrite that entry. A lost vote in
+    /// the entry's term does no harm: no candidate of that term has a log as recent as this one.
+    pub(crate) fn starting_hard_state(&self) -> HardState {
+        if !self.is_term_behind() {
+            return self.hard_state.clone();
+        }
+
+        HardState {
+            term: self.terms.last_term(),
+            vote: raft::INVALID_ID,
+            commit: self.commit(),
+        }
+    }
+
+    /// Takes over the term and the identity with which the started node runs.
+    pub(crate) fn record_start(&mut self) {
+        self.hard_state = self.starting_hard_state();
+        self.safeguards.record_started_node(&self.conf_state);
     }
 
     /// Appends entries of the last term up to the index `last`, and sets the commit index.

@@ -24,7 +24,9 @@ use crate::format::record::{
     SnapshotRecord, UncommitIndex,
 };
 use crate::log::group_state::{GroupState, Violation};
+use crate::log::member_history::MemberHistory;
 use crate::log::metadata;
+use crate::log::safeguards::Safeguards;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 
@@ -191,6 +193,18 @@ fn load_with(
     } = read_terms(empty_log, &last, applied.applied)?;
     conf_changes.retain(|index| *index > applied.applied);
 
+    // A release that does not know the mark can delete or replace its snapshot, and leave the mark.
+    let snapshot = read::<SnapshotRecord>(db, group)?.map(Arc::new);
+    let snapshot_index = snapshot.as_ref().map(|snapshot| snapshot.index);
+    let safeguards = Safeguards {
+        owner: applied.owner,
+        has_external_data: applied.has_external_data,
+        unimported_snapshot: applied
+            .unimported_snapshot
+            .filter(|index| Some(*index) == snapshot_index),
+        started_node: None,
+    };
+
     let state = GroupState {
         // An imported group has no stored id, and gets the id zero.
         creation_id: Some(applied.creation_id.unwrap_or_default()),
@@ -199,7 +213,9 @@ fn load_with(
         hard_state,
         conf_state: Arc::new(applied.conf_state),
         applied: applied.applied,
-        snapshot: read::<SnapshotRecord>(db, group)?.map(Arc::new),
+        snapshot,
+        member_history: Arc::new(MemberHistory::of(first.former_members)),
+        safeguards,
     };
 
     metadata::verify(db, group)?;

@@ -8,12 +8,14 @@ use super::RaftMachineStorage;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
+use crate::log::member_history::ObservedChange;
 
 /// Applies the configuration change in a committed `entry`, and returns the members after it.
 ///
 /// Record the result together with the index of the entry: in a
 /// [snapshot](RaftMachineStorage::create_snapshot), or with
-/// [`set_applied_and_conf_state`](RaftMachineStorage::set_applied_and_conf_state).
+/// [`set_applied_and_conf_state`](RaftMachineStorage::set_applied_and_conf_state). Both calls then
+/// refuse any other members, for each index up to the next change.
 ///
 /// The call decodes both kinds of changes, and adds three steps to `RawNode::apply_conf_change`:
 /// - It syncs the commit of the entry. A restarted node could otherwise wait for removed voters.
@@ -28,6 +30,7 @@ pub fn apply_conf_change(
     node: &mut RawNode<RaftMachineStorage>,
     entry: &Entry,
 ) -> Result<ConfState> {
+    let before = members_of(node);
     let outcome = match entry.get_entry_type() {
         EntryType::EntryConfChange => {
             let change: ConfChange = decode(entry)?;
@@ -57,7 +60,18 @@ pub fn apply_conf_change(
     if raft.state != StateRole::Follower && !raft.promotable() {
         raft.become_follower(raft.term, INVALID_ID);
     }
-    Ok(raft.prs().conf().to_conf_state())
+
+    let after = members_of(node);
+    node.store().group.log.observe_change(ObservedChange {
+        index: entry.index,
+        before: (&before).into(),
+        after: (&after).into(),
+    });
+    Ok(after)
+}
+
+fn members_of(node: &RawNode<RaftMachineStorage>) -> ConfState {
+    node.raft.prs().conf().to_conf_state()
 }
 
 fn decode<C: RaftMessage>(entry: &Entry) -> Result<C> {

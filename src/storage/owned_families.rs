@@ -5,26 +5,22 @@
 //! families. The claim enforces that, and a single writer also makes two shortcuts safe: scans skip
 //! known runs of tombstones, and [`ranges`] turns short deleted ranges into single deletions.
 
+mod import;
 mod ranges;
 
 use std::fmt;
-use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::{Batch, RaftMachineStorage, StoreInner};
-use crate::error::{Error, ErrorKind, Result};
-use crate::format::rows::{self, Decoder};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
 use crate::log::batch::SyncNeed;
 use crate::rocks::db::Db;
 use crate::rocks::db::empty_ranges::{EmptyRangeCache, EmptyRanges};
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::records::application::{RowBuffer, RowChange};
-use crate::rocks::space::rule::BulkWrite;
-
-/// The size of one write of an import.
-const IMPORT_WRITE_BYTES: usize = 4 << 20;
 
 /// The bytes that an SST file adds to a row: sequence number, lengths, filter and index.
 const SST_ROW_OVERHEAD_BYTES: u64 = 16;
@@ -187,117 +183,6 @@ impl OwnedFamilies {
 
     fn db(&self) -> &Db {
         &self.storage.store.inner.db
-    }
-}
-
-/// # Imports
-impl OwnedFamilies {
-    /// Checks the version and the families of an [export](crate::PinnedReader::export), without
-    /// reading its rows. Returns an estimate of the bytes that they will take in SST files.
-    ///
-    /// Call it before you pass a received snapshot to raft-rs, which cannot refuse it later.
-    /// `export` must contain nothing else, and be at its start. Rewind it before an import.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: the data is no export, is one of a later version, or has rows
-    ///   in a family that is not among these.
-    /// - The error of a [`SnapshotReader`](crate::SnapshotReader), or [`ErrorKind::Io`] for that of
-    ///   another reader.
-    pub fn check_import(&self, mut export: impl Read + Seek) -> Result<u64> {
-        Decoder::begin(&mut export, &self.names)?;
-        let sizes = rows::read_sizes(&mut export)?;
-
-        // The keys and values never take more than their uncompressed size.
-        let data_bytes = sizes.raw_bytes.min(sst_data_bytes_max(sizes.export_bytes));
-        Ok(sst_bytes(data_bytes, sizes.rows))
-    }
-
-    /// Replaces all rows of these families by those of an [export](crate::PinnedReader::export).
-    ///
-    /// **The call is neither atomic nor synced.** Keep the snapshot, and record the end of the
-    /// import in a later write, such as a [metadata record](Batch::put_metadata). If that record is
-    /// missing after a restart, repeat the import.
-    ///
-    /// If the disk has little space compared with the group's stored snapshot, the call first frees
-    /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
-    ///
-    /// # Errors
-    /// As [`check_import`](Self::check_import) and [`write`](Self::write), and
-    /// [`ErrorKind::InvalidInput`] if the export is truncated or malformed. The rows stay unchanged
-    /// if `check_import` refuses the version or the families. After any other error they are
-    /// incomplete, until an import succeeds.
-    pub fn import(&self, mut export: impl Read) -> Result<()> {
-        let (mut decoder, families) = Decoder::begin(&mut export, &self.names)?;
-
-        self.delete_all_rows()?;
-        self.free_deleted_rows()?;
-
-        for family in families {
-            self.import_family(family, &mut decoder)?;
-        }
-        decoder.finish()
-    }
-
-    /// Writes the next family of an export, in parts of about [`IMPORT_WRITE_BYTES`].
-    ///
-    /// The rows go through the WAL. An ingestion of SST files would take sequence numbers outside
-    /// of it, which loses later writes if WALs are recycled.
-    fn import_family(&self, family: &str, decoder: &mut Decoder<'_>) -> Result<()> {
-        let mut has_more = true;
-        while has_more {
-            let mut part = RowBuffer::with_capacity(IMPORT_WRITE_BYTES);
-            while has_more && part.memtable_bytes() < IMPORT_WRITE_BYTES {
-                has_more = decoder.read_rows(|key, value| part.push(key, value))?;
-            }
-
-            let batch = self.storage.batch();
-            self.write(batch.change_rows(family.to_owned(), RowChange::PutAll(part)))?;
-
-            let group = self.storage.group_id();
-            log::trace!("group {group}: restored {} rows", decoder.row_count());
-        }
-        Ok(())
-    }
-
-    fn delete_all_rows(&self) -> Result<()> {
-        let mut batch = self.storage.batch();
-        for family in &self.names {
-            batch = batch.delete_range(family, ..);
-        }
-        self.write(batch)?;
-
-        // Each family is one cached range now. If the export leaves a family empty, each later put
-        // would have to split that range.
-        self.empty_ranges.clear();
-
-        let group = self.storage.group_id();
-        log::trace!("group {group}: deleted the rows of {:?}", self.names);
-        Ok(())
-    }
-
-    /// Compacts the families to free their disk space, unless the disk has plenty for the new rows.
-    fn free_deleted_rows(&self) -> Result<()> {
-        /// Imported rows take less than this multiple of their export's size, even if they are
-        /// tiny.
-        const PLENTY_FACTOR: u64 = 16;
-
-        // The store doubles the size of a write of entries, for the WAL and an SST file, so ask it
-        // for half of the space.
-        let store = self.storage.store();
-        let half_of_plenty = PLENTY_FACTOR / 2 * self.storage.snapshot_bytes();
-        let space_check = store.check_space(BulkWrite::Entries, half_of_plenty);
-        if space_check.is_ok() {
-            return Ok(());
-        }
-
-        for family in &self.names {
-            match store.compact_family(family) {
-                // A reader of the application pins the old rows. The new ones may fit all the same.
-                Err(error) if error.kind() == ErrorKind::StorageFull => {}
-                result => result?,
-            }
-        }
-        Ok(())
     }
 }
 

@@ -9,9 +9,11 @@ use super::RaftMachineStorage;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
+use crate::format::record::{ConfState, Owner};
 use crate::log::batch::{Rewind, Write};
 use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
+use crate::log::safeguards::StartedNode;
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
@@ -30,12 +32,16 @@ type Logger<'a> = std::sync::Arc<dyn raft::logger::Logger>;
 /// | `pre_vote` | on | A removed or returning node cannot force an election. |
 /// | `check_quorum` | on | A leader without a majority steps down. |
 /// | `max_size_per_msg` | 256 KiB | By default, each message has one entry. |
-/// | `max_inflight_msgs` | 32 | At most 8 MiB are on their way to one follower. |
+/// | `max_inflight_msgs` | 32 | A leader pauses after 32 unacknowledged appends to a follower. |
 /// | `max_uncommitted_size` | 16 MiB | Beyond it, `propose` returns `ProposalDropped`. |
 /// | `max_committed_size_per_ready` | 4 MiB | A restart reads its log in parts. |
 ///
-/// A single entry may exceed each of the sizes. The leader sends a heartbeat every 2 ticks, and a
-/// follower campaigns after 20 to 40 ticks without one.
+/// A single entry may exceed each of the sizes, so 32 appends stay within 8 MiB only if no entry
+/// exceeds 256 KiB. raft-rs also sends one more append for each response to a heartbeat, so a
+/// transport has to limit its own queue.
+///
+/// The leader sends a heartbeat every 2 ticks, and a follower campaigns after 20 to 40 ticks
+/// without one.
 ///
 /// ```
 /// use raft_rocks::raft::Config;
@@ -85,15 +91,24 @@ impl RaftMachineStorage {
     /// all unapplied entries at once.
     ///
     /// If the state is behind the stored applied index, the call lowers that index and resets the
-    /// stored configuration to match. The node then returns the entries after the state again.
+    /// stored configuration to match. The node then returns the entries after the state again. If
+    /// the last entry has a later term than the hard state, the call raises the term.
+    ///
+    /// The group records the id of the node, and that of the store, without a sync. An id that is
+    /// not yet a member may start on a copy of another node's store, and is recorded once it is one.
     ///
     /// # Errors
     /// Nothing was written after [`ErrorKind::InvalidInput`]. Its text names the index that the
     /// state needs, or the option:
     /// - The state is past the log, before it, or before the stored snapshot. Or it is in memory,
     ///   and not at that snapshot.
-    /// - The members at the index of external data are unknown: no snapshot has this index, and a
-    ///   configuration change lies between it and the stored applied index.
+    /// - The members at the index of external data are unknown, because a migration or an earlier
+    ///   release has recorded a later configuration change, and no snapshot has this index.
+    /// - The state is in the store, but the [import](crate::OwnedFamilies::import) of its snapshot
+    ///   is missing or incomplete.
+    /// - The node could vote twice. Its id is that of a member, but the group has recorded another.
+    ///   Or it is the recorded id, the store is a [restored](crate::RaftStore::restore) backup, and
+    ///   the group has other members.
     /// - raft-rs refuses `config`, or it has `batch_append`. With that option, raft-rs 0.7 adds
     ///   entries to a queued append even if they do not follow its index (`try_batching`).
     ///
@@ -111,6 +126,18 @@ impl RaftMachineStorage {
         log.check_writable()?;
 
         let stored = log.state(GroupState::clone);
+        let identity = Owner::new(config.id, self.store.store_id()?);
+        if self.checks_node_id {
+            stored
+                .safeguards
+                .check_identity(identity, &stored.conf_state)?;
+        }
+
+        let stale_import_mark = match state {
+            StateIndex::Store => self.check_imported()?,
+            StateIndex::Memory(_) | StateIndex::External(_) => None,
+        };
+
         let state = match state {
             StateIndex::External(index) => {
                 StateIndex::External(skip_to_next_command(log, &stored, index)?)
@@ -135,7 +162,29 @@ impl RaftMachineStorage {
 
         // raft-rs would wrap an error of this wait in one of its own, which has no kind.
         self.wait_until_durable()?;
-        RawNode::new(&config, self.clone(), logger).map_err(|error| start_error(&self, &error))
+        let node = RawNode::new(&config, self.clone(), logger);
+        let node = node.map_err(|error| start_error(&self, &error))?;
+
+        // These writes come last, because `RawNode::new` would wait for their sync.
+        if let Some(index) = stale_import_mark {
+            self.clear_import_mark(index)?;
+        }
+        log.record_start(StartedNode {
+            identity,
+            has_external_data: matches!(state, StateIndex::External(_)),
+        })?;
+        Ok(node)
+    }
+
+    /// Returns a handle whose [`start_node`](Self::start_node) accepts any id, also on the store of
+    /// another member and on a restored backup. Its clones do so too, and other handles do not.
+    ///
+    /// **The node can then vote twice in a term.** This is for a driver that records and checks the
+    /// identity of its node by itself, as `DurableNode` does.
+    #[must_use]
+    pub fn with_unchecked_node_id(mut self) -> Self {
+        self.checks_node_id = false;
+        self
     }
 }
 
@@ -156,24 +205,17 @@ fn skip_to_next_command(log: &RaftLog, stored: &GroupState, mut index: u64) -> R
     Ok(index)
 }
 
-/// Lowers the stored applied index to `index`, and stores the configuration at that index.
+/// Lowers the stored applied index to `state_index`, and stores the configuration at that index.
 ///
 /// Only telling raft-rs the lower index would not do. It would apply the configuration changes
 /// again to their own result, and the store would refuse the next `set_applied`.
-fn rewind(log: &RaftLog, stored: &GroupState, index: u64) -> Result<()> {
-    let conf_changes = find_conf_changes(log, index + 1, stored.applied + 1)?;
-    let conf_state = match (conf_changes.first(), &stored.snapshot) {
-        (None, _) => stored.conf_state.as_ref().clone(),
-        (Some(_), Some(snapshot)) if snapshot.index == index => snapshot.conf_state.clone(),
-        (Some(change), _) => {
-            let reason = format!(
-                "the members at its index {index} are unknown, because the store has applied the \
-                 configuration change at {change}; {}",
-                remedy(stored)
-            );
-            return Err(Error::invalid("state", reason));
-        }
+fn rewind(log: &RaftLog, stored: &GroupState, state_index: u64) -> Result<()> {
+    let mut conf_changes = find_conf_changes(log, state_index + 1, stored.applied + 1)?;
+    let (index, conf_state) = match conf_changes.first() {
+        None => (state_index, ConfState::clone(&stored.conf_state)),
+        Some(&change) => known_members(stored, state_index, change)?,
     };
+    conf_changes.splice(..0, find_conf_changes(log, index + 1, state_index + 1)?);
 
     let mut write = Write::default();
     write.rare_parts().rewind = Some(Box::new(Rewind {
@@ -184,11 +226,47 @@ fn rewind(log: &RaftLog, stored: &GroupState, index: u64) -> Result<()> {
     log.write(write)?;
 
     log::info!(
-        "group {}: the state is at index {index}, so the node applies the entries up to {} again",
+        "group {}: the state is at index {state_index}, so the node applies the entries up to {} again",
         log.group(),
         stored.applied
     );
     Ok(())
+}
+
+/// Returns the last index up to `state_index` whose members are known, and these members.
+/// `next_change` is the first configuration change after the state, and is applied.
+///
+/// The index is a lower one if a write has passed several changes at once. That suits external data,
+/// whose loop skips the commands that it has already.
+fn known_members(
+    stored: &GroupState,
+    state_index: u64,
+    next_change: u64,
+) -> Result<(u64, ConfState)> {
+    if let Some(snapshot) = &stored.snapshot
+        && snapshot.index == state_index
+    {
+        return Ok((state_index, snapshot.conf_state.clone()));
+    }
+
+    if let Some(former) = stored.member_history.former_up_to(next_change)
+        && former.change > first_startable_index(stored)
+    {
+        return Ok((state_index.min(former.change - 1), former.members.clone()));
+    }
+
+    let reason = format!(
+        "the members at its index {state_index} are unknown, because the store has applied the \
+         configuration change at {next_change}; {}",
+        remedy(stored)
+    );
+    Err(Error::invalid("state", reason))
+}
+
+/// Returns the lowest index from which a group can continue. The log may reach further back than
+/// the snapshot, but the applied index never does.
+fn first_startable_index(stored: &GroupState) -> u64 {
+    stored.snapshot_index().max(stored.first_index() - 1)
 }
 
 /// Returns the indexes of the configuration changes in `[low, high)`.
@@ -255,8 +333,7 @@ fn checked_index(stored: &GroupState, state: StateIndex) -> Result<u64> {
         return Err(Error::invalid("state", reason));
     }
 
-    // The log may reach further back than the snapshot, but the applied index never does.
-    let needed = snapshot.max(stored.first_index() - 1);
+    let needed = first_startable_index(stored);
     if index < needed {
         let reason = format!(
             "it is at index {index}, but the group continues only from {needed}; {}",

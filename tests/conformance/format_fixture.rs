@@ -12,7 +12,7 @@ use crate::common::{copy_store, database_dir, entries, hard_state, snapshot, uns
 use raft::Storage;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft_rocks::internal::record;
-use raft_rocks::internal::record::{AppliedConfState, SnapshotRecord};
+use raft_rocks::internal::record::{AppliedConfState, FirstIndex, SnapshotRecord};
 use raft_rocks::rocksdb::{DB, Options as RocksOptions};
 use raft_rocks::{RaftStore, keys};
 use raft_rocks_testkit::Records;
@@ -171,7 +171,8 @@ fn open_for_reading(dir: &Path) -> DB {
 }
 
 /// Returns all records without the parts that can differ between two runs: the format record, the
-/// random creation ids, and the name of the snapshot file.
+/// random creation ids, and the name of the snapshot file. The former members are optional, and are
+/// left out too.
 fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let db = open_for_reading(dir);
     let mut all: BTreeMap<String, Vec<u8>> = Records(&db)
@@ -188,6 +189,11 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         assert!(decoded.creation_id.take().is_some());
         *bytes = record::encode_meta(group, &decoded);
     }
+
+    let first = all.get_mut("/raft/first_index").unwrap();
+    let mut decoded: FirstIndex = record::decode_meta(0, first).unwrap();
+    decoded.former_members.clear();
+    *first = record::encode_meta(0, &decoded);
 
     let named = all.get_mut("/group/7/raft/snapshot").unwrap();
     let mut decoded: SnapshotRecord = record::decode_meta(7, named).unwrap();

@@ -2,7 +2,7 @@
 
 use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::eraftpb::{ConfState, EntryType, Message, MessageType, SnapshotMetadata};
 use raft_rocks::{
     ErrorKind, RaftMachineStorage, StateIndex, StoreOptions, apply_conf_change, raft_config,
 };
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::common::logging::warnings;
 use crate::common::sole_voter::{Node, change, drain, members, start};
-use crate::common::{assert_refused, conf_state, entry};
+use crate::common::{assert_refused, conf_state, entry, snapshot};
 
 fn leader() -> (Node, TempDir) {
     let dir = scratch().unwrap();
@@ -106,4 +106,139 @@ fn entry_without_a_valid_change_is_refused() {
             "no valid configuration change",
         );
     }
+}
+
+/// Returns a leader that has added the learner 2 at index 3, and has applied a command at 4. It has
+/// recorded neither.
+fn leader_with_learner() -> (Node, TempDir) {
+    let (mut node, dir) = leader();
+    node.propose_conf_change(vec![], change(AddLearnerNode, 2))
+        .unwrap();
+    node.propose(vec![], b"a".into()).unwrap();
+    drain(&mut node, |_, _| {});
+    (node, dir)
+}
+
+/// Asserts that each call which takes members refuses these for `index`, and writes nothing.
+#[track_caller]
+fn assert_members_refused(storage: &RaftMachineStorage, index: u64, wrong: &ConfState) {
+    let mut target = SnapshotMetadata::default();
+    target.index = index;
+    target.term = storage.term_at(index).unwrap();
+    target.set_conf_state(wrong.clone());
+    let staged = storage.stage_snapshot(index, target.term, wrong).unwrap();
+    let writes = storage.store().stats().writes;
+
+    let part = storage.batch().set_applied_and_conf_state(index, wrong);
+    for result in [
+        storage.create_snapshot(index, wrong, b""),
+        storage.create_snapshot_from(staged.finish().unwrap()),
+        storage.set_applied_and_conf_state(index, wrong),
+        storage.store().batch().push(part).write(),
+        storage.batch().skip_to(&target).write(),
+    ] {
+        assert_refused(
+            result,
+            ErrorKind::InvalidInput,
+            "result of apply_conf_change",
+        );
+    }
+    assert_eq!(storage.store().stats().writes, writes);
+}
+
+#[test]
+fn members_from_before_an_applied_change_are_refused() {
+    let (node, _dir) = leader_with_learner();
+    let storage = node.store();
+
+    for index in [3, 4] {
+        assert_members_refused(storage, index, &storage.conf_state());
+    }
+
+    // The check goes on after the change is recorded and compacted.
+    storage.create_snapshot(3, &members(&node), b"").unwrap();
+    storage.compact(4).unwrap();
+    assert_members_refused(storage, 4, &conf_state(&[1]));
+}
+
+/// Another thread has taken the state before the change, and stores it afterwards.
+#[test]
+fn snapshot_before_a_change_needs_the_members_of_its_index() {
+    let (node, _dir) = leader_with_learner();
+    let storage = node.store();
+    assert_members_refused(storage, 2, &members(&node));
+    storage
+        .set_applied_and_conf_state(4, &members(&node))
+        .unwrap();
+
+    let too_new = storage.create_snapshot(2, &members(&node), b"");
+
+    assert_refused(
+        too_new,
+        ErrorKind::InvalidInput,
+        "result of apply_conf_change",
+    );
+    storage.create_snapshot(2, &conf_state(&[1]), b"").unwrap();
+}
+
+#[test]
+fn members_are_compared_as_sets() {
+    let (mut node, _dir) = leader_with_learner();
+    node.propose_conf_change(vec![], change(AddLearnerNode, 3))
+        .unwrap();
+    drain(&mut node, |_, _| {});
+
+    for learners in [[2, 3], [3, 2]] {
+        let members = ConfState::from(([1], learners));
+        node.store().create_snapshot(5, &members, b"").unwrap();
+    }
+}
+
+#[test]
+fn unchanged_members_are_right_after_a_rejected_change() {
+    let (mut node, _dir) = leader();
+    node.propose_conf_change(vec![], change(RemoveNode, 1))
+        .unwrap();
+    drain(&mut node, |_, _| {});
+
+    let lines = warnings(|| {
+        node.store()
+            .create_snapshot(3, &conf_state(&[1]), b"")
+            .unwrap()
+    });
+
+    assert_eq!(lines, [""; 0]);
+}
+
+/// The loop applies its second change with the method of raft-rs.
+#[test]
+fn members_after_a_change_that_the_store_has_not_seen_are_accepted() {
+    let (mut node, _dir) = leader_with_learner();
+    node.propose_conf_change(vec![], change(AddLearnerNode, 3))
+        .unwrap();
+    node.propose(vec![], b"b".into()).unwrap();
+    let ready = node.ready();
+    node.store().write_ready(&ready).unwrap();
+    node.advance(ready);
+    let members = node.apply_conf_change(&change(AddLearnerNode, 3)).unwrap();
+
+    for index in [5, 6] {
+        node.store()
+            .set_applied_and_conf_state(index, &members)
+            .unwrap();
+    }
+}
+
+#[test]
+fn members_of_a_later_received_snapshot_are_accepted() {
+    let (node, _dir) = leader_with_learner();
+    let storage = node.store();
+
+    storage
+        .apply_snapshot(&snapshot(9, 3, &[1, 7], ""))
+        .unwrap();
+
+    storage
+        .create_snapshot(9, &conf_state(&[1, 7]), b"")
+        .unwrap();
 }

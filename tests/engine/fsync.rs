@@ -12,7 +12,7 @@ use crate::common::{conf_state, entries, hard_state, snapshot};
 use raft::Storage;
 use raft_rocks::rocksdb::statistics::Ticker;
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{Batch, FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 
 fn options(fsync: FsyncPolicy) -> StoreOptions {
     let mut options = StoreOptions::default();
@@ -115,6 +115,43 @@ fn write_is_synced_before_it_returns_under_always() {
         let voters = conf_state(&[1, 2, 3]);
         let set = || storage.set_applied_and_conf_state(60, &voters).unwrap();
         assert_eq!(meter.cost(set).syncs, 1, "a configuration");
+    }
+}
+
+/// No restarted node would repeat these writes, so a power cut must not take them back.
+#[test]
+fn rows_and_metadata_are_synced_unless_the_applied_index_rises_with_them() {
+    let changes: [fn(Batch<'_>) -> Batch<'_>; 5] = [
+        |batch| batch.put("kv", "key", "value"),
+        |batch| batch.delete("kv", "key"),
+        |batch| batch.put_metadata("name", "value"),
+        |batch| batch.delete_metadata("name"),
+        |batch| batch.put("kv", "key", "value").set_commit(1),
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    for (storage, meter) in open_both(dir.path(), FsyncPolicy::Always) {
+        storage.append(&entries(1..10, 1)).unwrap();
+
+        for (applied, change) in (1..).zip(changes) {
+            let batch = || change(storage.batch());
+            let write = |batch: Batch<'_>| meter.cost(|| batch.write().unwrap()).syncs;
+            assert_eq!(write(batch()), 1);
+            assert_eq!(write(batch().set_applied(applied)), 0);
+            assert_eq!(write(batch().set_applied(applied)), 1, "the same index");
+            assert_eq!(meter.cost(|| batch().write_unsynced().unwrap()).syncs, 0);
+
+            let of_store = storage.store().batch().push(batch());
+            assert_eq!(meter.cost(|| of_store.write().unwrap()).syncs, 1);
+
+            let submit = || {
+                let (sender, result) = std::sync::mpsc::channel();
+                batch()
+                    .submit(move |result| sender.send(result).unwrap())
+                    .unwrap();
+                result.recv().unwrap().unwrap();
+            };
+            assert_eq!(meter.cost(submit).syncs, 1);
+        }
     }
 }
 

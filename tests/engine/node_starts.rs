@@ -1,5 +1,9 @@
 //! `start_node` continues a state from the index that it really has, or refuses the start.
 
+mod identities;
+mod imports;
+mod slips;
+
 use std::sync::Arc;
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
@@ -281,26 +285,121 @@ fn external_data_may_be_ahead_up_to_the_end_of_the_log() {
     assert_eq!(members(&node), ConfState::from(([1], [2])));
 }
 
-/// The other database has lost its unsynced writes, although the store has recorded them.
+/// The other database has lost its unsynced writes, although the store has recorded them. They
+/// include configuration changes, of which raft-rs has rejected one.
 #[test]
-fn external_data_may_be_behind_unless_its_members_are_unknown() {
+fn external_data_may_be_behind_at_any_index_of_the_log() {
     let mut voter = Voter::bootstrap(Records::AppliedIndex);
-    let before_change = voter.state.index;
-    voter.write("a");
-    voter.add_learner(2);
-    voter.write("b");
-    let mut external = voter.state.clone();
-    voter.write("cd");
+    let mut past = vec![(voter.state.clone(), members(&voter.node))];
+    voter.write("x");
+    for change in [
+        change(AddLearnerNode, 2),
+        change(RemoveNode, 1),
+        change(RemoveNode, 2),
+    ] {
+        voter.node.propose_conf_change(vec![], change).unwrap();
+        voter.write("a");
+        past.push((voter.state.clone(), members(&voter.node)));
+        voter.write("b");
+    }
+    voter.add_learner(3);
+    let last_state = voter.state.clone();
     let dir = voter.stop();
-    let storage = open(&dir);
 
-    let advice = "change at 4; restore the stored snapshot, and pass its index 1";
-    assert_start_refused(&storage, &raft_config(1), External(before_change), advice);
+    for (mut external, members_then) in past {
+        let storage = open(&dir);
+        let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
+        assert_eq!(members(&node), members_then);
 
-    let mut node = start(&storage, &raft_config(1), External(external.index)).unwrap();
-    drain(&mut node, |entry, _| external.apply(entry));
-    assert_eq!(external.list, b"abcd");
+        drain(&mut node, |entry, members| {
+            external.apply(entry);
+            storage
+                .set_applied_and_conf_state(entry.index, members)
+                .unwrap();
+        });
+        assert_eq!(external, last_state);
+        assert_eq!(members(&node), ConfState::from(([1], [3])));
+    }
+}
+
+/// Returns a group whose log has commands at 2, 4 and 6, and adds the learners 2 and 3 in between.
+fn log_with_two_changes(dir: &TempDir, first_members: ConfState) -> RaftMachineStorage {
+    let add_learner = |index, id| {
+        let mut entry = entry(index, 1, change(AddLearnerNode, id).to_bytes().unwrap());
+        entry.set_entry_type(EntryType::EntryConfChange);
+        entry
+    };
+    let log = [
+        entry(2, 1, "a"),
+        add_learner(3, 2),
+        entry(4, 1, "b"),
+        add_learner(5, 3),
+        entry(6, 1, "c"),
+    ];
+
+    let storage = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+    storage
+        .batch()
+        .bootstrap_without_snapshot(first_members)
+        .write()
+        .unwrap();
+    storage.batch().append(&log).set_commit(6).write().unwrap();
+    storage
+}
+
+/// The store has seen only the members before the first change, so the node starts there.
+#[test]
+fn external_data_may_be_between_two_changes_that_one_write_has_recorded() {
+    let dir = scratch().unwrap();
+    let storage = log_with_two_changes(&dir, conf_state(&[1]));
+    let last_members = ConfState::from(([1], [2, 3]));
+    storage
+        .set_applied_and_conf_state(6, &last_members)
+        .unwrap();
+    drop(storage);
+
+    let mut node = start(&open(&dir), &raft_config(1), External(3)).unwrap();
+
+    assert_eq!(
+        (node.raft.raft_log.applied, members(&node)),
+        (2, conf_state(&[1]))
+    );
+    assert_eq!(node.store().next_conf_change(0), Some(3));
+    drain(&mut node, |_, _| {});
+    assert_eq!(members(&node), last_members);
+}
+
+/// One write records both changes, and a compaction then passes only the first.
+#[test]
+fn former_members_stay_until_the_log_is_compacted_past_their_change() {
+    let dir = scratch().unwrap();
+    let storage = log_with_two_changes(&dir, conf_state(&[1]));
+    let mut node = start(&storage, &raft_config(1), External(1)).unwrap();
+    drain(&mut node, |_, _| {});
+    storage
+        .set_applied_and_conf_state(6, &members(&node))
+        .unwrap();
+    storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+    storage.compact(4).unwrap();
+    drop((node, storage));
+
+    let node = start(&open(&dir), &raft_config(1), External(3)).unwrap();
+
     assert_eq!(members(&node), ConfState::from(([1], [2])));
+}
+
+/// A migration stores the final members before the log, so the store cannot know the former ones.
+#[test]
+fn external_data_behind_a_migrated_change_is_refused() {
+    let dir = scratch().unwrap();
+    let last_members = ConfState::from(([1], [2, 3]));
+    let storage = log_with_two_changes(&dir, last_members.clone());
+    storage
+        .set_applied_and_conf_state(6, &last_members)
+        .unwrap();
+
+    let advice = "change at 3; start with the data that has reached index 6";
+    assert_start_refused(&storage, &raft_config(1), External(1), advice);
 }
 
 /// Regression: such a database could not start if the last entry was a configuration change.

@@ -189,6 +189,7 @@ fn open_refuses_bounds_that_contradict_the_log() {
         first_index: 3,
         truncated_index: 1,
         truncated_term: 1,
+        former_members: Vec::new(),
     };
     assert_refused_at(&keys::meta(0, Meta::FirstIndex), |db| {
         db.put(

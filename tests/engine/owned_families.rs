@@ -292,7 +292,7 @@ fn import_of_other_data_or_families_keeps_the_rows() {
 }
 
 #[test]
-fn import_refuses_each_truncation_and_survives_each_flipped_bit() {
+fn import_refuses_each_other_length_and_survives_each_flipped_bit() {
     let dir = scratch().unwrap();
     let storage = create(dir.path());
     let families = with_old_rows(&storage);
@@ -300,8 +300,16 @@ fn import_refuses_each_truncation_and_survives_each_flipped_bit() {
     families.write(compressible).unwrap();
     let whole = export(&storage, &["a", "b"]);
 
-    for len in 0..whole.len() {
-        assert_refused(families.import(&whole[..len]), InvalidInput, "snapshot");
+    let trailing_byte = [&whole[..], &[0]].concat();
+    let truncations = (0..whole.len()).map(|len| &whole[..len]);
+    for data in truncations.chain([&trailing_byte[..]]) {
+        assert_refused(
+            families.check_import(Cursor::new(data)),
+            InvalidInput,
+            "snapshot",
+        );
+        assert_refused(families.import(data), InvalidInput, "snapshot");
+        assert_eq!(export(&storage, &["a", "b"]), whole);
     }
 
     // An export has no checksum, so a flip within a key or a value passes.
@@ -316,4 +324,55 @@ fn import_refuses_each_truncation_and_survives_each_flipped_bit() {
 
     families.import(whole.as_slice()).unwrap();
     assert_eq!(export(&storage, &["a", "b"]), whole);
+}
+
+/// The export is larger than the part that an import checks before its first write.
+#[test]
+fn large_export_with_another_length_is_refused_by_both_calls() {
+    let dir = scratch().unwrap();
+    let storage = create(dir.path());
+    let families = with_old_rows(&storage);
+    families
+        .write(storage.batch().put("b", "large", noise(5 << 20)))
+        .unwrap();
+    let whole = export(&storage, &["a", "b"]);
+    let doubled = whole.repeat(2);
+
+    for (data, advice) in [
+        (&whole[..whole.len() - 1], "truncated"),
+        (&doubled[..], "other bytes follow"),
+    ] {
+        let writes = storage.store().stats().writes;
+        assert_refused(
+            families.check_import(Cursor::new(data)),
+            InvalidInput,
+            advice,
+        );
+        assert_eq!(storage.store().stats().writes, writes);
+
+        assert_refused(families.import(data), InvalidInput, advice);
+    }
+}
+
+#[test]
+fn check_of_the_header_gives_the_same_estimate_and_reads_no_rows() {
+    let dir = scratch().unwrap();
+    let storage = create(dir.path());
+    let families = with_old_rows(&storage);
+    let mut data = export(&storage, &["a", "b"]);
+    let estimate = families.check_import(Cursor::new(&data)).unwrap();
+
+    // This byte is in the length of the last block.
+    let position = data.len() - 17;
+    data[position] = 0xFF;
+
+    assert_eq!(
+        families.check_import_header(Cursor::new(&data)).unwrap(),
+        estimate
+    );
+    assert_refused(
+        families.check_import(Cursor::new(&data)),
+        InvalidInput,
+        "malformed",
+    );
 }

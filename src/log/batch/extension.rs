@@ -81,6 +81,7 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
         && has_same_term_and_vote(old, new)
         && first.index == state.last_index() + 1
         && end.last_term != 0
+        && !state.lacks_term_of_started_node()
         && end.commit <= end.last_index
         && end.last_index <= INDEX_MAX;
     if !is_extension {

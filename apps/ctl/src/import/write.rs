@@ -101,6 +101,7 @@ fn state_records(group: &Group, last_term: u64) -> Vec<Change> {
         first_index: group.base.index + 1,
         truncated_index: group.base.index,
         truncated_term: group.base.term,
+        former_members: Vec::new(),
     };
     let last = LastIndex {
         last_index: group.last,
@@ -112,6 +113,7 @@ fn state_records(group: &Group, last_term: u64) -> Vec<Change> {
         creation_id: None,
         conf_state: group.conf_state.clone(),
         applied: group.applied,
+        ..AppliedConfState::default()
     };
     let uncommit = UncommitIndex {
         uncommit_index: group.hard_state.commit + 1,

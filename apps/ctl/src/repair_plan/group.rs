@@ -362,12 +362,15 @@ impl Planner<'_> {
     }
 
     fn repair_first_index(&mut self) {
+        let recorded = self.states.first.as_ref();
+        let former_members = recorded.map(|first| first.former_members.clone());
         let first = FirstIndex {
             first_index: self.base.index + 1,
             truncated_index: self.base.index,
             truncated_term: self.base.term,
+            former_members: former_members.unwrap_or_default(),
         };
-        if self.states.first.as_ref() != Ok(&first) {
+        if recorded != Ok(&first) {
             let description = format!("set the first index to {}", first.first_index);
             self.add_put(description, Loss::None, &first);
         }

@@ -136,7 +136,7 @@ corruptions! {
     first_index_missing: 2 "record-missing" "/raft/first_index" Lossless(after(21, 60)),
         |store| delete(store, Meta::FirstIndex);
     first_index_contradicts_itself: 3 "invariant" "/raft/first_index" Impossible,
-        |store| put(store, &FirstIndex { first_index: 11, truncated_index: 9, truncated_term: 1 });
+        |store| put(store, &FirstIndex { first_index: 11, truncated_index: 9, truncated_term: 1, former_members: vec![] });
     uncommit_index_wrong: 2 "uncommit-index-wrong" "/raft/uncommit_index" Lossless(after(11, 60)),
         |store| put(store, &UncommitIndex { uncommit_index: 7 });
     hard_state_missing: 3 "record-missing" "/raft/hard_state" Impossible,

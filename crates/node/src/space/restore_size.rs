@@ -37,8 +37,9 @@ pub(crate) fn check_received(
     data: impl Read + Seek,
 ) -> Result<u64> {
     let state_bytes = match &applier.families {
+        // The transfer has verified the checksum of the whole file.
         Some(families) => families
-            .check_import(data)
+            .check_import_header(data)
             .map_err(|error| rows::import_error(error, "accept the snapshot", index))?,
         None => data_bytes,
     };

@@ -140,6 +140,16 @@ impl Harness {
             // The call would sync, and so hide the unsynced writes from the next steps.
             return Ok(());
         }
+
+        // A starting node has at least the term of its last entry, and no vote in a raised term.
+        let mut starting = group.hard_state.clone();
+        let last_term = group.entries.last().map_or(0, |entry| entry.term);
+        if starting.term < last_term {
+            starting.term = last_term;
+            starting.vote = raft::INVALID_ID;
+        }
+        let expected = (show_hard_state(&starting), expected.1);
+
         match storage.initial_state() {
             Ok(state) => {
                 let found = (

@@ -16,11 +16,11 @@ const STOP_MODULES: [(&str, &str); 4] = [
     ("raft_rocks_node::membership", "src/membership.rs"),
     ("raft_rocks_node::ready", "src/ready.rs"),
     ("raft_rocks_node::state", "src/state.rs"),
-    (IMPORT_MODULE, "../../src/storage/owned_families.rs"),
+    (IMPORT_MODULE, "../../src/storage/owned_families/import.rs"),
 ];
 
 /// The module of the store that logs each write of a `RowMachine`'s restore.
-pub const IMPORT_MODULE: &str = "raft_rocks::storage::owned_families";
+pub const IMPORT_MODULE: &str = "raft_rocks::storage::owned_families::import";
 
 /// The last observed sync: the content of the sync marker, the newest WAL at that time, and the
 /// length of that WAL.

@@ -1,0 +1,109 @@
+//! The steps of a node that a log notes outside of its writes: the start, and the configuration
+//! changes. Later writes are checked against them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft::eraftpb::Entry;
+
+use super::RaftLog;
+use crate::error::{Error, Result};
+use crate::format::record::{ConfState, HardState};
+use crate::log::batch::Write;
+use crate::log::group_state::GroupState;
+use crate::log::member_history::ObservedChange;
+use crate::log::safeguards::StartedNode;
+
+impl RaftLog {
+    /// Notes that a `RawNode` is being created, and returns the hard state with which it begins.
+    pub(crate) fn begin_node(&self) -> HardState {
+        self.state(|state| {
+            self.applied_at_start
+                .store(state.applied, Ordering::Relaxed);
+            state.starting_hard_state()
+        })
+    }
+
+    /// Refuses the committed entries of a `Ready` if they were applied before its node began.
+    ///
+    /// The present applied index would not do, because a loop may apply the entries first.
+    #[inline]
+    pub(crate) fn check_not_repeated(&self, committed: &[Entry]) -> Result<()> {
+        let applied = self.applied_at_start.load(Ordering::Relaxed);
+        match committed.first() {
+            Some(first) if first.index <= applied => Err(repeated_entries(first.index, applied)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records the identity and the term of a node that `start_node` has started, without a sync.
+    /// A group without records gets them with its first write, so a start does not create it.
+    pub(crate) fn record_start(&self, node: StartedNode) -> Result<()> {
+        let needs_write = self.update_unstored(|state| {
+            state.safeguards.started_node = Some(node);
+
+            let mut recorded = state.clone();
+            recorded.record_start();
+            state.creation_id.is_some() && recorded != *state
+        });
+        if !needs_write {
+            return Ok(());
+        }
+
+        let mut write = Write::default();
+        write.rare_parts().records_start = true;
+        self.write_unsynced(write)
+    }
+
+    /// Notes the members before and after a change that `apply_conf_change` has applied.
+    pub(crate) fn observe_change(&self, change: ObservedChange) {
+        self.update_unstored(|state| {
+            let history = Arc::make_mut(&mut state.member_history);
+            history.observe(change, state.applied, &state.unapplied_changes);
+        });
+    }
+
+    /// Changes parts of the state that have no record. Excludes writes, each of which replaces the
+    /// state by a copy.
+    fn update_unstored<R>(&self, update: impl FnOnce(&mut GroupState) -> R) -> R {
+        let _writer = self.writer.lock();
+        update(&mut self.shared.memory.write().state)
+    }
+
+    /// Warns if the applied index moves past a configuration change that `apply_conf_change` has not
+    /// seen, while `conf_state` still equals the stored configuration. The caller has then probably
+    /// passed outdated members.
+    ///
+    /// The write is not refused, because a change that the application has rejected looks the same.
+    pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &ConfState) {
+        let ignored_change = self.state(|state| {
+            let change = *state.unapplied_changes.first()?;
+            let observed = state
+                .member_history
+                .observed_at(applied, &state.unapplied_changes);
+            let is_suspect =
+                change <= applied && observed.is_none() && *state.conf_state == *conf_state;
+            is_suspect.then_some(change)
+        });
+
+        if let Some(change) = ignored_change
+            && !self.trusts_conf_states.load(Ordering::Relaxed)
+        {
+            log::warn!(
+                "group {}: index {applied} is recorded with the members from before the \
+                 configuration change at {change}; unless that change had no effect, a restart \
+                 will count votes wrongly; pass the result of apply_conf_change, not conf_state()",
+                self.group
+            );
+        }
+    }
+}
+
+#[cold]
+fn repeated_entries(first: u64, applied: u64) -> Error {
+    let reason = format!(
+        "its committed entries begin at {first}, but those up to {applied} were applied before the \
+         start; create the node with start_node, or set Config::applied to applied_index()"
+    );
+    Error::invalid("ready", reason)
+}
