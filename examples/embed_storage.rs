@@ -1,5 +1,5 @@
 //! A cluster of plain `RawNode`s with blocking writes. The chapter "Your own RawNode" of the book
-//! walks through it, and the comments name the obligations from the crate's first page.
+//! walks through it.
 //!
 //! `cargo run --example embed_storage` replicates a text on three nodes, compacts their logs, adds
 //! a fourth node, and restarts them all. [`Node`] is the part to follow. [`Cluster`] stands in for
@@ -44,7 +44,7 @@ impl State {
     }
 }
 
-/// One member of a group. After an error, drop it and start it again (obligation 2, errors).
+/// One member of a group. After an error, drop it and start it again.
 pub(crate) struct Node {
     pub raw: RawNode<RaftMachineStorage>,
     state: State,
@@ -66,10 +66,10 @@ impl Node {
     }
 
     pub fn start(id: u64, dir: &Path) -> Result<Node> {
-        // Obligation 6, identity: `open` refuses a lost directory, because its vote is lost too.
+        // `open` refuses a lost directory, because its vote is lost too.
         let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
 
-        // Obligation 4, applied index: the node continues where the restored state ends.
+        // The node continues where the restored state ends.
         let state = State::restore(&storage)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let index = StateIndex::Memory(state.index);
@@ -97,12 +97,12 @@ impl Node {
             // One atomic write has the snapshot, the entries and the hard state.
             self.raw.store().write_ready(&ready)?;
 
-            // Obligation 5, snapshots: the leader's state replaces ours before later entries apply.
+            // The leader's state replaces ours before later entries apply.
             if !ready.snapshot().is_empty() {
                 self.state = State::restore(self.raw.store())?;
             }
 
-            // Obligation 1, order: the node advances and sends only after the write.
+            // The node advances and sends only after the write.
             let mut messages = ready.take_messages();
             messages.extend(ready.take_persisted_messages());
             let mut committed = ready.take_committed_entries();
@@ -129,8 +129,8 @@ impl Node {
             EntryType::EntryNormal if entry.data.is_empty() => {}
             EntryType::EntryNormal => self.state.text.extend_from_slice(&entry.data),
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                // Obligation 3, configurations: the snapshot records the new members with their
-                // index. It is also the first one that an added node accepts.
+                // The snapshot records the new members with their index. It is also the first one
+                // that an added node accepts.
                 apply_conf_change(&mut self.raw, entry)?;
                 self.create_snapshot()?;
             }
