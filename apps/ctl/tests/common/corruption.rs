@@ -84,7 +84,7 @@ corruptions! {
     newest_log_cut: 3 "acknowledged-writes-lost" "WAL" Lossy(after(11, 59)),
         |store| shorten(&newest_log(store));
     bit_flip_in_log: 3 "wal-corrupt" ".log" Lossy(after(11, 41)),
-        |store| flip_bit(&newest_log(store), 1500);
+        |store| flip_bit(&newest_log(store), 1720);
     bit_flip_in_table: 3 "database-corrupt" "/db" Impossible,
         |store| flip_bit(&files(store, ".sst")[0], 20);
     table_missing: 3 "database-corrupt" ".sst" Impossible,
@@ -178,7 +178,7 @@ fn newest_log(store: &Path) -> std::path::PathBuf {
 fn shorten(log: &Path) {
     let len = fs::metadata(log).unwrap().len();
     let file = fs::File::options().write(true).open(log).unwrap();
-    file.set_len(len - 220).unwrap();
+    file.set_len(len - 264).unwrap();
 }
 
 fn flip_manifest(store: &Path) {
