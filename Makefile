@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-rest crash nemesis bench loads microbench fuzz book
-.PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash
+.PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash downgrade
 
 STAGE := scripts/stage
 CARGO_TARGET_DIR ?= target
@@ -157,6 +157,9 @@ openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; 
 	@scripts/setup mounts
 	@$(STAGE) "crashes of the openraft adapter" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) \
 		$(CAMPAIGN) $(LOCKED) --package raft-rocks-openraft --test crashes -- --nocapture survive_a_
+
+downgrade: setup ## Lets the current code and the last release, built from the history, take turns on one store
+	@$(STAGE) "downgrade and second upgrade" scripts/downgrade
 
 fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
 	@scripts/setup mounts

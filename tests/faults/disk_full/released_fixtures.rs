@@ -26,7 +26,7 @@ fn stores_open_whole_and_vote_on_a_full_disk() {
 #[test]
 fn borrowed_database_opens_whole_and_votes_on_a_full_disk() {
     test_on_small_disks("borrowed", |copy, disk| {
-        let host = Host::open_after(copy.path(), Database::Borrowed, || {
+        let host = Host::open_with(copy.path(), Database::Borrowed, options(), || {
             disk.fill();
         });
         copy.assert_contents(&describe(&host.store));
