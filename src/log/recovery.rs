@@ -290,8 +290,12 @@ fn read_required<R: MetaRecord>(db: &Db, group: u64) -> Result<R> {
     read(db, group)?.ok_or_else(|| corrupt_state(group, R::META, "a record", "none"))
 }
 
+/// Returns the record of a group's applied index, which also describes its last start.
+pub(crate) fn applied_record(db: &Db, group: u64) -> Result<Option<AppliedConfState>> {
+    read(db, group)
+}
+
 /// Returns the record of a group's snapshot.
-#[cfg(feature = "tools")]
 pub(crate) fn snapshot_record(db: &Db, group: u64) -> Result<Option<SnapshotRecord>> {
     read(db, group)
 }

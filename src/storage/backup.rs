@@ -8,10 +8,13 @@
 //! [`verify`] their copy: the backup while the other members still have intact data, and the
 //! restore because the files may have changed since.
 
+pub(crate) mod report;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use self::report::BackupReport;
 use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -50,6 +53,9 @@ impl RaftStore {
     /// protect it from a failure of this one. The call first waits for a running rewrite of SST
     /// files. It reads the whole copy to verify it, so its time grows with the size of the store.
     ///
+    /// Data in [another database](crate::StateIndex::External) is not copied. The result names the
+    /// groups that [cannot be restored](BackupReport::incomplete_groups) without such data.
+    ///
     /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole
     /// cluster is lost, call [`restore`](Self::restore) or `raft-rocks-ctl restore`, and create a
     /// new cluster with its data.
@@ -63,11 +69,19 @@ impl RaftStore {
     /// - [`ErrorKind::Corruption`]: the store is corrupt, so no backup was made. Back up another
     ///   member. A corrupt version number in an SST file gives [`ErrorKind::Unsupported`] instead.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
-    pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
+    pub fn backup(&self, dir: impl AsRef<Path>) -> Result<BackupReport> {
         let dir = dir.as_ref();
-        self.create_backup(dir)
+        let report = self
+            .create_backup(dir)
             .inspect_err(|error| log::debug!("made no backup in {}: {error}", dir.display()))?;
 
+        if !report.is_complete() {
+            log::warn!(
+                "the backup in {} lacks the data of the groups {:?}, which is in another database",
+                dir.display(),
+                report.incomplete_groups
+            );
+        }
         if log::log_enabled!(log::Level::Debug) {
             log::debug!(
                 "made a backup in {} ({} bytes)",
@@ -75,11 +89,22 @@ impl RaftStore {
                 directory_bytes(dir)
             );
         }
-        Ok(())
+        Ok(report)
+    }
+
+    /// Returns the groups that a backup would [lack](BackupReport::incomplete_groups), for a store
+    /// without running nodes.
+    ///
+    /// # Errors
+    /// As [`store_id`](Self::store_id).
+    #[cfg(feature = "tools")]
+    #[doc(hidden)]
+    pub fn incomplete_groups(&self) -> Result<Vec<u64>> {
+        report::incomplete_groups(&self.inner.db)
     }
 
     /// Copies the store to a temporary directory and verifies the copy, which then becomes `dir`.
-    fn create_backup(&self, dir: &Path) -> Result<()> {
+    fn create_backup(&self, dir: &Path) -> Result<BackupReport> {
         // Only a store with its own database can be backed up. `synced` reads the sync marker, and
         // so fails for a database that the application has opened.
         self.inner.db.wal.synced()?;
@@ -90,7 +115,6 @@ impl RaftStore {
             let snapshots = self.inner.snapshots.path();
             self.copy_to(partial)
                 .and_then(|()| complete_backup(partial))
-                .map(drop)
                 .map_err(|error| name_originals(error, partial, database, snapshots))
         })
     }
@@ -205,18 +229,17 @@ impl RaftStore {
 
 /// Turns the new copy of a store into a backup: cuts off its torn writes, deletes the snapshot
 /// files that it does not refer to, verifies it, and creates the file that marks a backup.
-/// Returns the id of the store.
-pub(crate) fn complete_backup(dir: &Path) -> Result<[u8; 16]> {
+pub(crate) fn complete_backup(dir: &Path) -> Result<BackupReport> {
     let db = Db::open_checkpoint(dir)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
     prune_snapshots(&db, &snapshots)?;
     verify(&db, &snapshots)?;
-    let store_id = db.records.store_id()?;
+    let report = BackupReport::of(&db)?;
     drop(db);
 
     // `create_empty` also syncs the directory.
     create_empty(&dir.join(BACKUP_FILE))?;
-    Ok(store_id)
+    Ok(report)
 }
 
 /// Syncs all files and directories below `dir`, and then `dir`.

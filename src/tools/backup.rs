@@ -13,16 +13,17 @@ use crate::files::fs::{
 use crate::files::wal_dir;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
+use crate::storage::backup::report::BackupReport;
 use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, name_originals};
 
-/// Makes the same backup of a closed store as [`RaftStore::backup`](crate::RaftStore::backup), and
-/// returns the id of the store. It writes nothing to the store, which can thus be on a read-only
-/// mount. `snapshots` is the directory of the snapshot files if it is not the default one.
+/// Makes the same backup of a closed store as [`RaftStore::backup`](crate::RaftStore::backup). It
+/// writes nothing to the store, which can thus be on a read-only mount. `snapshots` is the
+/// directory of the snapshot files if it is not the default one.
 ///
 /// # Errors
 /// [`ErrorKind::Locked`]: the store is in use. Otherwise as
 /// [`RaftStore::open`](crate::RaftStore::open) and `RaftStore::backup`.
-pub fn backup(store: &Path, snapshots: Option<&Path>, dir: &Path) -> Result<[u8; 16]> {
+pub fn backup(store: &Path, snapshots: Option<&Path>, dir: &Path) -> Result<BackupReport> {
     require_store(store)?;
     check_restored(store)?;
     check_destination("backup", dir)?;

@@ -1,5 +1,7 @@
 //! Backups during writes: they hold all acknowledged writes, at one moment of all groups.
 
+mod external_data;
+
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

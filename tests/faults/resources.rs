@@ -159,7 +159,7 @@ fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
                     (1, Some(group)) => group
                         .create_snapshot(end - 1, &conf_state(&[1]), b"state")
                         .map(drop),
-                    (2, Some(group)) => group.store().backup(root.join(free.to_string())),
+                    (2, Some(group)) => group.store().backup(root.join(free.to_string())).map(drop),
                     (_, Some(group)) => {
                         group.store().seal_segment().and_then(|()| append(group, 1))
                     }

@@ -3,6 +3,7 @@
 pub mod copies;
 pub mod doctor;
 pub mod dump;
+mod incomplete;
 pub mod inspect;
 mod read;
 pub mod repair;

@@ -28,6 +28,8 @@ pub enum Exit {
     Refused = 7,
     /// The command timed out; the outcome is unknown.
     OutcomeUnknown = 8,
+    /// The backup was made, is sound or was restored, but lacks the external data of some groups.
+    Incomplete = 9,
 }
 
 /// The exit codes as `--help` prints them.
@@ -39,6 +41,7 @@ Exit codes for closed stores:
   3  acknowledged data is lost or may be lost; replace the node or accept the loss
   4  the store, or the source of an import, is in use
   5  a newer raft-rocks wrote the store
+  9  the backup was made, verified or restored, but lacks data that is in another database
 
 Exit codes for running clusters:
   0  the command succeeded

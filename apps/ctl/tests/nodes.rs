@@ -8,13 +8,16 @@
 mod common;
 
 use std::fs;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use common::{CORRUPT, LOST, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb::Snapshot;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
-use raft_rocks_node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
+use raft_rocks_node::{
+    Context, DataLocation, DurableNode, MachineResult, NodeConfig, RowMachine, StateMachine,
+};
 use raft_rocks_testkit::{small_files, tamper};
 
 const FAMILY: &str = "rows";
@@ -235,4 +238,76 @@ fn snapshot_of_an_interrupted_restore_is_not_discarded() {
 
     assert_eq!(refused.code, LOST, "{refused}");
     assert!(refused.stdout.contains("data is incomplete"), "{refused}");
+}
+
+/// Stands for a machine with a database of its own, which is durable at once.
+struct External;
+
+impl StateMachine for External {
+    type Output = ();
+
+    fn apply(&mut self, _command: &[u8], _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(b"state")?)
+    }
+
+    fn restore(&mut self, _snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn location(&self) -> DataLocation {
+        DataLocation::External { applied_index: 0 }
+    }
+
+    fn sync(&mut self, _index: u64) -> MachineResult<bool> {
+        Ok(true)
+    }
+}
+
+/// Group 0 has its rows in the store. Groups 3 and 4 have external data, and only the log of group 3
+/// is compacted past its snapshot.
+#[test]
+fn backup_without_the_external_data_is_incomplete() {
+    const INCOMPLETE: i32 = 9;
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    let opened = open(&store);
+    for (group, kept_entries) in [(3, 0), (4, 1000)] {
+        let mut config = config();
+        config.kept_entries = Some(kept_entries);
+        let storage = opened.group(group).unwrap();
+        let mut node = DurableNode::bootstrap(storage, config, External, &[1]).unwrap();
+        for command in 0..COMMANDS {
+            node.propose([command]).unwrap();
+            node.handle_readies(|_| {}).unwrap();
+        }
+    }
+    opened.close().unwrap();
+
+    let [backup, restored] = ["backup", "restored"].map(|name| dir.path().join(name));
+    for output in [
+        on(&store, &["backup", backup.to_str().unwrap()]),
+        on(&backup, &["verify"]),
+        on(&backup, &["restore", restored.to_str().unwrap()]),
+    ] {
+        assert_eq!(output.code, INCOMPLETE, "{output}");
+        let named = output
+            .stderr
+            .lines()
+            .filter(|line| line.starts_with("group "));
+        let named = Vec::from_iter(named.map(|line| line.split(':').next().unwrap()));
+        assert_eq!(named, ["group 3"], "{output}");
+    }
+
+    let document = on(&backup, &["verify", "--json"]).json();
+    assert_eq!(document["incomplete_groups"], serde_json::json!([3]));
+    assert_eq!(document["exit_code"], INCOMPLETE);
+
+    // A store with external data is sound, and so is the restored one.
+    assert_eq!(on(&store, &["verify"]).code, 0);
+    assert_eq!(on(&restored, &["verify"]).code, 0);
 }

@@ -283,7 +283,7 @@ impl Server {
     fn back_up(&mut self, dir: String) {
         let store = self.node.storage().store().clone();
         let backup = thread::spawn(move || match store.backup(&dir) {
-            Ok(()) => println!("backup {dir}: ok complete"),
+            Ok(_) => println!("backup {dir}: ok complete"),
             Err(error) => println!("backup {dir}: refused {error}"),
         });
         self.backups.push(backup);

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result};
 use raft_rocks::{RaftStore, tools};
 
+use super::incomplete;
 use crate::args::{Common, CopyArgs};
 use crate::directory::{check_destination, check_owner};
 use crate::exit::Exit;
@@ -13,11 +14,11 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     check_owner(&args.from)?;
 
     let snapshots = common.snapshots.as_deref();
-    let id = tools::backup(&args.from, snapshots, &args.to).context("making the backup")?;
-    let id = hex(&id);
+    let report = tools::backup(&args.from, snapshots, &args.to).context("making the backup")?;
+    let id = hex(&report.store_id);
 
     outln!("backup of store {id} in {}", args.to.display());
-    Ok(Exit::Sound)
+    Ok(incomplete::report(&report.incomplete_groups))
 }
 
 pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
@@ -28,11 +29,12 @@ pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
     let store =
         RaftStore::open(&args.to, tools::options(&args.to)?).context("opening the new store")?;
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
+    let incomplete_groups = store.incomplete_groups()?;
     store.close()?;
 
     eprintln!(
         "The store lacks all votes and entries since the backup. Use it only to create a new cluster; \
          in the old one its node may vote twice in a term."
     );
-    Ok(Exit::Sound)
+    Ok(incomplete::report(&incomplete_groups))
 }

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
+use super::incomplete;
 use super::read::StoreReader;
 use crate::args::{Common, Store};
 use crate::exit::Exit;
@@ -12,13 +13,22 @@ use crate::scan::GroupScan;
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     let reader = StoreReader::open(common, &store.dir)?;
     let (scans, diagnosis) = reader.diagnose()?;
-    let exit = diagnosis.plan.exit;
+
+    // Corruption takes precedence, and can make the records of a group unreadable.
+    let mut exit = diagnosis.plan.exit;
+    let mut incomplete_groups = Vec::new();
+    if exit == Exit::Sound {
+        incomplete_groups = reader.view.incomplete_groups()?;
+        exit = incomplete::report(&incomplete_groups);
+    }
 
     if common.json {
         let mut document = diagnosis.json();
         if let Value::Object(fields) = &mut document {
             let groups = scans.iter().map(group_json).collect::<Vec<_>>();
             fields.insert("groups".to_owned(), groups.into());
+            fields.insert("incomplete_groups".to_owned(), incomplete_groups.into());
+            fields.insert("exit_code".to_owned(), (exit as u8).into());
         }
         output::print_json(&document)?;
         return Ok(exit);
@@ -44,6 +54,8 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
 
     if exit == Exit::Sound {
         outln!("sound");
+    } else if exit == Exit::Incomplete {
+        outln!("sound, but incomplete");
     } else if matches!(exit, Exit::Failed | Exit::Newer) {
         eprintln!("the store was not verified; `raft-rocks-ctl doctor` explains the remedies");
     } else {
