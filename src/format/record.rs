@@ -29,6 +29,7 @@
 //! 4. `decode(encode(x)) == x`. The index of an entry is stored in its key only.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -193,6 +194,13 @@ impl ConfState {
     /// Returns the ids of all members. A joint configuration repeats some.
     pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
         self.id_lists().into_iter().flatten().copied()
+    }
+
+    /// Compares two configurations as sets, because raft-rs lists the ids in any order.
+    pub(crate) fn has_same_members(&self, other: &ConfState) -> bool {
+        let to_set = |ids: &[u64]| BTreeSet::from_iter(ids.iter().copied());
+        self.auto_leave == other.auto_leave
+            && (self == other || self.id_lists().map(to_set) == other.id_lists().map(to_set))
     }
 
     pub(crate) fn contains(&self, id: u64) -> bool {

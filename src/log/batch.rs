@@ -826,7 +826,7 @@ impl<'a> Draft<'a> {
             .put_application(&mut self.changes, application_changes)
     }
 
-    /// Installs the snapshot of a write, and marks a received export of rows as not imported.
+    /// Installs the snapshot of a write, and marks an export of rows as not imported.
     fn apply_snapshot(
         &mut self,
         snapshot: &IncomingSnapshot,
@@ -841,9 +841,8 @@ impl<'a> Draft<'a> {
         }
         self.install_snapshot(record.clone())?;
 
-        let is_received = rare_parts.initialize.is_none();
-        let needs_import = is_received && snapshot.is_export();
-        self.next.safeguards.unimported_snapshot = needs_import.then_some(record.index);
+        self.next.observe_stored_members();
+        self.next.safeguards.unimported_snapshot = snapshot.is_export().then_some(record.index);
         Ok(())
     }
 
@@ -859,7 +858,7 @@ impl<'a> Draft<'a> {
         mark.take_if(|index| *index != stored);
     }
 
-    /// Refuses members for `index` that differ from those which `apply_conf_change` has shown.
+    /// Refuses members for `index` that differ from those which the node has had there.
     fn check_observed_members(&self, index: u64, members: &ConfState) -> Result<()> {
         let state = &self.next;
         state
@@ -1214,6 +1213,10 @@ impl<'a> Draft<'a> {
             return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
 
+        if applied > self.next.applied {
+            self.next.safeguards.check_rows_are_usable()?;
+        }
+
         self.raise_commit(applied)?;
         if let Some(&change) = self.next.unapplied_changes.first()
             && change <= applied
@@ -1242,6 +1245,7 @@ impl<'a> Draft<'a> {
             return Err(invalid_snapshot(&record));
         }
         self.check_new_members(&record.conf_state)?;
+        self.next.safeguards.check_rows_are_usable()?;
 
         if record.index >= self.next.applied {
             // The snapshot proves that the entries up to its index are applied, so record that too.

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
-use crate::format::record::{ConfState, CreationId, HardState, SnapshotFile, SnapshotRecord};
+use crate::format::record::{
+    ConfState, CreationId, HardState, Owner, SnapshotFile, SnapshotRecord,
+};
 use crate::log::member_history::MemberHistory;
-use crate::log::safeguards::Safeguards;
+use crate::log::safeguards::{self, Safeguards};
 use crate::log::term_index::TermIndex;
 
 /// The state of one group after its last accepted write.
@@ -100,6 +102,40 @@ impl GroupState {
             vote: raft::INVALID_ID,
             commit: self.commit(),
         }
+    }
+
+    /// Notes that a started node has the stored members, so that no write can replace them without a
+    /// configuration change. A group without voters has yet to learn its members.
+    pub(crate) fn observe_stored_members(&mut self) {
+        if self.safeguards.started_node.is_some() && !self.conf_state.voters.is_empty() {
+            Arc::make_mut(&mut self.member_history).observe_stored(self.applied, &self.conf_state);
+        }
+    }
+
+    /// Refuses a node that could vote twice in a term if it started on this group.
+    pub(crate) fn check_identity(&self, starting: Owner) -> Result<()> {
+        let Some(owner) = self.safeguards.owner else {
+            return Ok(());
+        };
+        let id = starting.node;
+        let members = &self.conf_state;
+
+        // A joining node can vote before it knows any member.
+        let is_unknown_voter =
+            members.voters.is_empty() && self.hard_state.vote != raft::INVALID_ID;
+        if id != owner.node && (members.contains(id) || is_unknown_voter) {
+            return Err(safeguards::store_of_other_node(id, owner.node));
+        }
+
+        let first_change = self.unapplied_changes.first();
+        let has_committed_change = first_change.is_some_and(|index| *index <= self.commit());
+        let is_only_member = members.contains(id)
+            && members.ids().all(|member| member == id)
+            && !has_committed_change;
+        if id == owner.node && starting != owner && !is_only_member {
+            return Err(safeguards::restored_store(id));
+        }
+        Ok(())
     }
 
     /// Takes over the term and the identity with which the started node runs.

@@ -1,6 +1,6 @@
 //! The members of a group at other indexes than the applied one. Does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
 use crate::format::record::{ConfState, FormerMembers};
@@ -19,8 +19,8 @@ pub(crate) struct MemberHistory {
     /// The members before the applied changes in the log, by ascending index. They are stored with
     /// the first index, so that a node can start from data that is behind the applied index.
     former: Vec<FormerMembers>,
-    /// The members that `apply_conf_change` has seen in this process, from each index up to the next
-    /// change. They are `None` after a change that the application has applied in another way.
+    /// The members that a node has had in this process, from each index up to the next change. They
+    /// are `None` after a change that the application has applied without `apply_conf_change`.
     observed: BTreeMap<u64, Option<ConfState>>,
 }
 
@@ -48,6 +48,17 @@ impl MemberHistory {
         self.former.iter().rfind(|former| former.change <= index)
     }
 
+    /// Notes that a running node has the stored `members` at the `applied` index.
+    pub(crate) fn observe_stored(&mut self, applied: u64, members: &ConfState) {
+        self.observed.insert(applied, Some(members.clone()));
+    }
+
+    /// Returns whether the change at `index` is the last one that the applied index has passed, and
+    /// `apply_conf_change` has not seen it.
+    pub(crate) fn is_last_recorded_change(&self, index: u64) -> bool {
+        self.observed.last_key_value() == Some((&index, &None))
+    }
+
     /// Notes a change of a group with this `applied` index and these `unapplied_changes`.
     pub(crate) fn observe(
         &mut self,
@@ -56,19 +67,19 @@ impl MemberHistory {
         unapplied_changes: &[u64],
     ) {
         // A snapshot has overtaken the change, so its result says nothing about later indexes.
-        if change.index <= applied {
+        if change.index <= applied && !self.is_last_recorded_change(change.index) {
             return;
         }
 
         let index_before = change.index - 1;
-        if self.observed_at(index_before, unapplied_changes).is_none() {
+        if change.index > applied && self.observed_at(index_before, unapplied_changes).is_none() {
             let since = last_change_up_to(index_before, unapplied_changes).unwrap_or(applied);
             self.observed.insert(since, Some(change.before));
         }
         self.observed.insert(change.index, Some(change.after));
     }
 
-    /// Returns the members at `index` if `apply_conf_change` has shown them.
+    /// Returns the members at `index` if they were observed.
     pub(crate) fn observed_at(&self, index: u64, unapplied_changes: &[u64]) -> Option<&ConfState> {
         let (&since, members) = self.observed.range(..=index).next_back()?;
         match last_change_up_to(index, unapplied_changes) {
@@ -77,7 +88,7 @@ impl MemberHistory {
         }
     }
 
-    /// Refuses `members` as the configuration at `index` if `apply_conf_change` has shown others.
+    /// Refuses `members` as the configuration at `index` if others were observed.
     pub(crate) fn check(
         &self,
         index: u64,
@@ -85,7 +96,7 @@ impl MemberHistory {
         unapplied_changes: &[u64],
     ) -> Result<()> {
         match self.observed_at(index, unapplied_changes) {
-            Some(observed) if !are_same_members(observed, members) => {
+            Some(observed) if !observed.has_same_members(members) => {
                 let reason = format!(
                     "index {index} has the members {observed:?}, not {members:?}; pass the result \
                      of apply_conf_change for the last change up to this index"
@@ -129,13 +140,4 @@ impl MemberHistory {
 fn last_change_up_to(index: u64, changes: &[u64]) -> Option<u64> {
     let count = changes.partition_point(|change| *change <= index);
     changes.get(count.checked_sub(1)?).copied()
-}
-
-/// Compares two configurations as sets, because raft-rs lists the ids in any order.
-fn are_same_members(first: &ConfState, second: &ConfState) -> bool {
-    let sets = |conf: &ConfState| {
-        conf.id_lists()
-            .map(|ids| BTreeSet::from_iter(ids.iter().copied()))
-    };
-    sets(first) == sets(second) && first.auto_leave == second.auto_leave
 }

@@ -30,39 +30,26 @@ pub(crate) struct Safeguards {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StartedNode {
     pub identity: Owner,
-    pub has_external_data: bool,
+    pub data: DataPlace,
+}
+
+/// The place of a state machine's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DataPlace {
+    Memory,
+    Store,
+    External,
 }
 
 impl Safeguards {
-    /// Refuses a node that could vote twice in a term if it started on this group, whose stored
-    /// configuration is `members`.
-    pub(crate) fn check_identity(&self, starting: Owner, members: &ConfState) -> Result<()> {
-        let Some(owner) = self.owner else {
-            return Ok(());
-        };
-        let id = starting.node;
-
-        if id != owner.node && members.contains(id) {
-            let reason = format!(
-                "the store belongs to node {}, and lacks the votes of the member {id}; correct the \
-                 id or the directory; a new node starts on a copy before it is added, or on an \
-                 empty store",
-                owner.node
-            );
-            return Err(Error::invalid("id", reason));
+    /// Refuses to let a running node continue on rows that lack their import.
+    pub(crate) fn check_rows_are_usable(&self) -> Result<()> {
+        match (self.started_node, self.unimported_snapshot) {
+            (Some(node), Some(index)) if node.data == DataPlace::Store => {
+                Err(missing_import(index))
+            }
+            _ => Ok(()),
         }
-
-        let is_restored = id == owner.node && starting != owner;
-        let is_only_member = members.contains(id) && members.ids().all(|member| member == id);
-        if is_restored && !is_only_member {
-            let reason = format!(
-                "the store is a restored copy, and lacks the later votes and entries of node {id}; \
-                 start it under an id that the group has never had, or pass its state to bootstrap \
-                 for a new group"
-            );
-            return Err(Error::invalid("id", reason));
-        }
-        Ok(())
     }
 
     /// Copies the facts of the started node to the stored fields, for a write that leaves the group
@@ -71,7 +58,7 @@ impl Safeguards {
         let Some(node) = self.started_node else {
             return;
         };
-        self.has_external_data = node.has_external_data;
+        self.has_external_data = node.data == DataPlace::External;
 
         // A joining node can vote before it learns the members.
         let is_first_of_empty_group = self.owner.is_none() && members.voters.is_empty();
@@ -79,4 +66,32 @@ impl Safeguards {
             self.owner = Some(node.identity);
         }
     }
+}
+
+/// Returns the error for the start of the node `id` on a group that has the votes of `owner`.
+pub(crate) fn store_of_other_node(id: u64, owner: u64) -> Error {
+    let reason = format!(
+        "the store belongs to node {owner}, and lacks the votes of node {id}; correct the id or the \
+         directory, or start a new node on an empty store; if an earlier start had the wrong id, \
+         start once through with_unchecked_node_id"
+    );
+    Error::invalid("id", reason)
+}
+
+/// Returns the error for the start of the node `id` on its own backup.
+pub(crate) fn restored_store(id: u64) -> Error {
+    let reason = format!(
+        "the store is a restored copy, and lacks the later votes and entries of node {id}; start it \
+         under an id that the group has never had, or pass its state to bootstrap for a new group"
+    );
+    Error::invalid("id", reason)
+}
+
+/// Returns the error for the use of rows that are not those of the snapshot at `index`.
+pub(crate) fn missing_import(index: u64) -> Error {
+    let reason = format!(
+        "the rows of the snapshot at index {index} are not imported; pass the result of \
+         open_snapshot to OwnedFamilies::import first"
+    );
+    Error::invalid("state", reason)
 }

@@ -15,7 +15,8 @@ use crate::log::member_history::ObservedChange;
 /// Record the result together with the index of the entry: in a
 /// [snapshot](RaftMachineStorage::create_snapshot), or with
 /// [`set_applied_and_conf_state`](RaftMachineStorage::set_applied_and_conf_state). Both calls then
-/// refuse any other members, for each index up to the next change.
+/// refuse any other members, for each index up to the next change. If you have recorded the index
+/// before this call, it corrects the stored members.
 ///
 /// The call decodes both kinds of changes, and adds three steps to `RawNode::apply_conf_change`:
 /// - It syncs the commit of the entry. A restarted node could otherwise wait for removed voters.
@@ -24,8 +25,8 @@ use crate::log::member_history::ObservedChange;
 /// - It ends the term of a leader that has lost its vote, which raft-rs 0.7 would let go on.
 ///
 /// # Errors
-/// The node is unchanged after an error. [`ErrorKind::InvalidInput`]: `entry` is a command, cannot
-/// be decoded, or is not in the log. Otherwise as [`Batch::write`](crate::Batch::write).
+/// [`ErrorKind::InvalidInput`]: `entry` is a command, cannot be decoded, or is not in the log. The
+/// node is then unchanged. Otherwise as [`Batch::write`](crate::Batch::write).
 pub fn apply_conf_change(
     node: &mut RawNode<RaftMachineStorage>,
     entry: &Entry,
@@ -66,7 +67,7 @@ pub fn apply_conf_change(
         index: entry.index,
         before: (&before).into(),
         after: (&after).into(),
-    });
+    })?;
     Ok(after)
 }
 

@@ -13,7 +13,7 @@ use crate::format::record::{ConfState, Owner};
 use crate::log::batch::{Rewind, Write};
 use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
-use crate::log::safeguards::StartedNode;
+use crate::log::safeguards::{DataPlace, StartedNode};
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
@@ -81,6 +81,16 @@ pub enum StateIndex {
     External(u64),
 }
 
+impl StateIndex {
+    fn place(self) -> DataPlace {
+        match self {
+            StateIndex::Memory(_) => DataPlace::Memory,
+            StateIndex::Store => DataPlace::Store,
+            StateIndex::External(_) => DataPlace::External,
+        }
+    }
+}
+
 /// # The start of a node
 impl RaftMachineStorage {
     /// Starts a `RawNode` that continues the state machine from `state`.
@@ -128,21 +138,20 @@ impl RaftMachineStorage {
         let stored = log.state(GroupState::clone);
         let identity = Owner::new(config.id, self.store.store_id()?);
         if self.checks_node_id {
-            stored
-                .safeguards
-                .check_identity(identity, &stored.conf_state)?;
+            stored.check_identity(identity)?;
         }
 
-        let stale_import_mark = match state {
-            StateIndex::Store => self.check_imported()?,
-            StateIndex::Memory(_) | StateIndex::External(_) => None,
-        };
-
+        let data = state.place();
         let state = match state {
+            StateIndex::Memory(_) => state,
+            // Rows that equal the snapshot continue from its index, whatever was applied before.
+            StateIndex::Store => match self.check_imported()? {
+                Some(snapshot_index) => StateIndex::Memory(snapshot_index),
+                None => state,
+            },
             StateIndex::External(index) => {
                 StateIndex::External(skip_to_next_command(log, &stored, index)?)
             }
-            other => other,
         };
 
         let index = checked_index(&stored, state)?;
@@ -166,13 +175,10 @@ impl RaftMachineStorage {
         let node = node.map_err(|error| start_error(&self, &error))?;
 
         // These writes come last, because `RawNode::new` would wait for their sync.
-        if let Some(index) = stale_import_mark {
+        if let Some(index) = stored.safeguards.unimported_snapshot {
             self.clear_import_mark(index)?;
         }
-        log.record_start(StartedNode {
-            identity,
-            has_external_data: matches!(state, StateIndex::External(_)),
-        })?;
+        log.record_start(StartedNode { identity, data })?;
         Ok(node)
     }
 
@@ -180,7 +186,8 @@ impl RaftMachineStorage {
     /// another member and on a restored backup. Its clones do so too, and other handles do not.
     ///
     /// **The node can then vote twice in a term.** This is for a driver that records and checks the
-    /// identity of its node by itself, as `DurableNode` does.
+    /// identity of its node by itself, as `DurableNode` does. One such start also corrects the record
+    /// if the first start of a group has had the id of another member.
     #[must_use]
     pub fn with_unchecked_node_id(mut self) -> Self {
         self.checks_node_id = false;

@@ -1,8 +1,8 @@
 //! The steps that `apply_conf_change` adds to those of raft-rs.
 
-use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{ConfState, EntryType, Message, MessageType, SnapshotMetadata};
+use raft::{StateRole, Storage};
 use raft_rocks::{
     ErrorKind, RaftMachineStorage, StateIndex, StoreOptions, apply_conf_change, raft_config,
 };
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::common::logging::warnings;
 use crate::common::sole_voter::{Node, change, drain, members, start};
-use crate::common::{assert_refused, conf_state, entry, snapshot};
+use crate::common::{assert_refused, conf_state, entry, noise, snapshot};
 
 fn leader() -> (Node, TempDir) {
     let dir = scratch().unwrap();
@@ -241,4 +241,50 @@ fn members_of_a_later_received_snapshot_are_accepted() {
     storage
         .create_snapshot(9, &conf_state(&[1, 7]), b"")
         .unwrap();
+}
+
+#[test]
+fn stale_members_are_refused_after_a_restart_and_after_a_received_snapshot() {
+    let (node, dir) = leader_with_learner();
+    node.store()
+        .create_snapshot(3, &members(&node), b"")
+        .unwrap();
+    drop(node);
+    let storage = RaftMachineStorage::open(&dir, StoreOptions::default()).unwrap();
+    let _node = start(&storage, &raft_config(1), StateIndex::Memory(3)).unwrap();
+
+    assert_members_refused(&storage, 4, &conf_state(&[1]));
+
+    storage
+        .apply_snapshot(&snapshot(9, 3, &[1, 7], ""))
+        .unwrap();
+    storage.append(&[entry(10, 3, "")]).unwrap();
+    assert_members_refused(&storage, 10, &conf_state(&[1]));
+}
+
+/// The loop creates its snapshot, which has a file, before it applies the change.
+#[test]
+fn members_that_were_recorded_too_early_are_corrected() {
+    let (mut node, dir) = leader();
+    node.propose_conf_change(vec![], change(AddLearnerNode, 2))
+        .unwrap();
+    let ready = node.ready();
+    node.store().write_ready(&ready).unwrap();
+    let entry = node
+        .advance_append(ready)
+        .take_committed_entries()
+        .remove(0);
+    let state = noise(100_000);
+    node.store()
+        .create_snapshot(entry.index, &members(&node), &state)
+        .unwrap();
+
+    let right = apply_conf_change(&mut node, &entry).unwrap();
+
+    drop(node);
+    let storage = RaftMachineStorage::open(&dir, StoreOptions::default()).unwrap();
+    let stored = storage.snapshot(0, 2).unwrap();
+    assert_eq!(storage.conf_state(), right);
+    assert_eq!(*stored.get_metadata().get_conf_state(), right);
+    assert!(stored.data == state);
 }

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft::eraftpb::Entry;
+use raft::Ready;
 
 use super::RaftLog;
 use crate::error::{Error, Result};
-use crate::format::record::{ConfState, HardState};
-use crate::log::batch::Write;
+use crate::format::record::{ConfState, HardState, SnapshotRecord};
+use crate::log::batch::{IncomingSnapshot, Write};
 use crate::log::group_state::GroupState;
 use crate::log::member_history::ObservedChange;
 use crate::log::safeguards::StartedNode;
@@ -24,13 +24,18 @@ impl RaftLog {
         })
     }
 
-    /// Refuses the committed entries of a `Ready` if they were applied before its node began.
+    /// Refuses the first `Ready` of a node if its committed entries were applied before the node
+    /// began. Later ones only continue these entries.
     ///
     /// The present applied index would not do, because a loop may apply the entries first.
     #[inline]
-    pub(crate) fn check_not_repeated(&self, committed: &[Entry]) -> Result<()> {
+    pub(crate) fn check_not_repeated(&self, ready: &Ready) -> Result<()> {
+        if ready.number() > 1 {
+            return Ok(());
+        }
+
         let applied = self.applied_at_start.load(Ordering::Relaxed);
-        match committed.first() {
+        match ready.committed_entries().first() {
             Some(first) if first.index <= applied => Err(repeated_entries(first.index, applied)),
             _ => Ok(()),
         }
@@ -41,6 +46,7 @@ impl RaftLog {
     pub(crate) fn record_start(&self, node: StartedNode) -> Result<()> {
         let needs_write = self.update_unstored(|state| {
             state.safeguards.started_node = Some(node);
+            state.observe_stored_members();
 
             let mut recorded = state.clone();
             recorded.record_start();
@@ -55,12 +61,25 @@ impl RaftLog {
         self.write_unsynced(write)
     }
 
-    /// Notes the members before and after a change that `apply_conf_change` has applied.
-    pub(crate) fn observe_change(&self, change: ObservedChange) {
-        self.update_unstored(|state| {
+    /// Notes the members before and after a change that `apply_conf_change` has applied. If the loop
+    /// has recorded the change too early, with other members, corrects that record and its snapshot.
+    pub(crate) fn observe_change(&self, change: ObservedChange) -> Result<()> {
+        let index = change.index;
+        let members = change.after.clone();
+
+        let correction = self.update_unstored(|state| {
             let history = Arc::make_mut(&mut state.member_history);
+            let is_recorded = history.is_last_recorded_change(index);
             history.observe(change, state.applied, &state.unapplied_changes);
+
+            let is_wrong = is_recorded && !state.conf_state.has_same_members(&members);
+            is_wrong.then(|| correction(state, index, members))
         });
+
+        match correction {
+            Some(write) => self.write(write),
+            None => Ok(()),
+        }
     }
 
     /// Changes parts of the state that have no record. Excludes writes, each of which replaces the
@@ -99,11 +118,30 @@ impl RaftLog {
     }
 }
 
+/// Returns a write that makes `members` the stored result of the applied change at `index`.
+fn correction(state: &GroupState, index: u64, members: ConfState) -> Write<'static> {
+    let mut write = Write::default();
+
+    if let Some(stored) = &state.snapshot
+        && stored.index >= index
+    {
+        // The new record names the same file, if any.
+        let record = SnapshotRecord {
+            conf_state: members.clone(),
+            ..SnapshotRecord::clone(stored)
+        };
+        write = Write::creating(IncomingSnapshot { record, file: None });
+    }
+
+    write.rare_parts().conf_state = Some((Box::new(members), state.applied));
+    write
+}
+
 #[cold]
 fn repeated_entries(first: u64, applied: u64) -> Error {
     let reason = format!(
         "its committed entries begin at {first}, but those up to {applied} were applied before the \
-         start; create the node with start_node, or set Config::applied to applied_index()"
+         start; create the node with start_node, which sets Config::applied to match your state"
     );
     Error::invalid("ready", reason)
 }

@@ -1,18 +1,20 @@
 //! The replacement of a group's rows by those of an export.
 //!
-//! An import takes many writes. The group therefore has a *mark* from the installation of a
-//! received export, or from the first write of an import, until the last write. While it has the
+//! An import takes many writes. The group therefore has a *mark* from the installation of an
+//! export as its snapshot, or from the first write of an import, until the last write. While it has the
 //! mark, the stored snapshot is the only complete copy of the state.
 
 use std::io::{self, Read, Seek};
 
-use crc32c::Crc32cWriter;
+use crc32c::{Crc32cReader, Crc32cWriter};
 
 use super::{OwnedFamilies, sst_bytes, sst_data_bytes_max};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ErrorKind, Result};
 use crate::files::snapshot::reference_of;
 use crate::format::rows::{self, Decoder};
 use crate::log::batch::ImportStep;
+use crate::log::group_state::GroupState;
+use crate::log::safeguards;
 use crate::rocks::records::application::{RowBuffer, RowChange};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{Batch, RaftMachineStorage};
@@ -53,7 +55,8 @@ impl OwnedFamilies {
     ///
     /// **The call is neither atomic nor synced**, so store the snapshot first. If a crash interrupts
     /// or prevents the import, [`start_node`](RaftMachineStorage::start_node) refuses the rows until
-    /// you repeat it.
+    /// you repeat it. A node that runs with [`StateIndex::Store`](crate::StateIndex::Store) can
+    /// neither raise its applied index nor create a snapshot meanwhile.
     ///
     /// If the disk has little space compared with the group's stored snapshot, the call first frees
     /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
@@ -69,17 +72,15 @@ impl OwnedFamilies {
             rows::verify(&mut head.as_slice(), &self.names)?;
         }
 
-        let mut export = head.as_slice().chain(export);
+        let mut export = Crc32cReader::new(head.as_slice().chain(export));
         let (mut decoder, families) = Decoder::begin(&mut export, &self.names)?;
 
-        let snapshot_index = self
-            .storage
-            .snapshot_metadata()
-            .map(|snapshot| snapshot.index);
-        self.delete_all_rows(
-            self.storage
-                .import_batch(snapshot_index.map(ImportStep::Begin)),
-        )?;
+        let before = self.storage.group.log.state(GroupState::clone);
+        let begin = before
+            .snapshot
+            .as_ref()
+            .map(|stored| ImportStep::Begin(stored.index));
+        self.delete_all_rows(self.storage.import_batch(begin))?;
         self.free_deleted_rows()?;
 
         for family in families {
@@ -87,10 +88,10 @@ impl OwnedFamilies {
         }
         decoder.finish()?;
 
-        match snapshot_index {
-            Some(index) => self.storage.clear_import_mark(index),
-            None => Ok(()),
+        if ends_mark(&before, export.crc32c()) {
+            self.storage.clear_import_mark(before.snapshot_index())?;
         }
+        Ok(())
     }
 
     /// Writes the next family of an export, in parts of about [`IMPORT_WRITE_BYTES`].
@@ -156,6 +157,22 @@ impl OwnedFamilies {
     }
 }
 
+/// Returns whether the complete import of an export with this checksum clears the mark. `before` is
+/// the state of the group before the import.
+fn ends_mark(before: &GroupState, checksum: u32) -> bool {
+    let Some(stored) = &before.snapshot else {
+        return false;
+    };
+
+    if reference_of(stored).data_crc == checksum {
+        // If later entries are applied, the mark makes the next start apply them again.
+        before.applied == stored.index
+    } else {
+        // Another export does not replace the import of the stored one.
+        before.safeguards.unimported_snapshot.is_none()
+    }
+}
+
 /// Estimates the size of an export's rows in SST files, from the sums at its end.
 fn estimate_sst_bytes(export: &mut (impl Read + Seek)) -> Result<u64> {
     let sizes = rows::read_sizes(export)?;
@@ -173,28 +190,23 @@ impl RaftMachineStorage {
         batch
     }
 
-    /// Fails if the group has the mark, unless its rows are those of the snapshot all the same. An
-    /// earlier release leaves the mark after its import. Returns the index of such a stale mark.
+    /// Fails if the group has the mark, unless its rows are those of the snapshot all the same. In
+    /// that case, returns the index of the snapshot.
+    ///
+    /// An import behind the applied index leaves the mark, and so does that of an earlier release.
     pub(in crate::storage) fn check_imported(&self) -> Result<Option<u64>> {
-        let log = &self.group.log;
-        let (mark, snapshot, applied) = log.state(|state| {
-            let mark = state.safeguards.unimported_snapshot;
-            (mark, state.snapshot.clone(), state.applied)
+        let marked_snapshot = self.group.log.state(|state| {
+            state.safeguards.unimported_snapshot?;
+            state.snapshot.clone()
         });
-        let (Some(index), Some(snapshot)) = (mark, snapshot) else {
+        let Some(snapshot) = marked_snapshot else {
             return Ok(None);
         };
 
-        let remedy = if applied > index {
-            "later entries were applied to the wrong rows, so replace this node under a new id"
-        } else if self.export_checksum()? == reference_of(&snapshot).data_crc {
-            return Ok(Some(index));
-        } else {
-            "pass the result of open_snapshot to OwnedFamilies::import first"
-        };
-        let reason =
-            format!("the rows of the snapshot at index {index} are not imported; {remedy}");
-        Err(Error::invalid("state", reason))
+        if self.export_checksum()? != reference_of(&snapshot).data_crc {
+            return Err(safeguards::missing_import(snapshot.index));
+        }
+        Ok(Some(snapshot.index))
     }
 
     /// Clears the mark if the stored snapshot still has this index.
@@ -203,19 +215,33 @@ impl RaftMachineStorage {
             .write_unsynced()
     }
 
-    /// Returns the checksum of an export of the group's families, or without a claim, of all
-    /// families. Equal rows give equal exports.
+    /// Returns the checksum of an export of the group's rows. Equal rows give equal exports.
     fn export_checksum(&self) -> Result<u32> {
-        let db = &self.store.inner.db;
-        let mut families = db.owners.claimed_by(self.group_id());
-        if families.is_empty() {
-            families.extend(db.families.of_application().map(|name| name.to_owned()));
-        }
-
+        let families = self.state_families()?;
         let mut checksum = Crc32cWriter::new(io::sink());
         self.store
             .pinned_reader()
             .export(&families, &mut checksum)?;
         Ok(checksum.crc32c())
+    }
+
+    /// Returns the families that the group has claimed. Without a claim, returns those that have rows
+    /// in the stored export, or all families if it has no rows.
+    fn state_families(&self) -> Result<Vec<String>> {
+        let db = &self.store.inner.db;
+        let claimed = db.owners.claimed_by(self.group_id());
+        if !claimed.is_empty() {
+            return Ok(claimed);
+        }
+
+        let all = Vec::from_iter(db.families.of_application().cloned());
+        let Some(mut export) = self.open_snapshot()? else {
+            return Ok(all);
+        };
+        let (_, exported) = Decoder::begin(&mut export, &all)?;
+        if exported.is_empty() {
+            return Ok(all);
+        }
+        Ok(Vec::from_iter(exported.into_iter().map(str::to_owned)))
     }
 }

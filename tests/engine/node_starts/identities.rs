@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use raft::eraftpb::{ConfState, Message, MessageType};
+use raft::eraftpb::{ConfState, EntryType, Message, MessageType};
 use raft_rocks::StateIndex::Store;
 use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, StoreOptions, raft_config};
 use raft_rocks_testkit::scratch;
 
 use crate::common::sole_voter::{Node, drain, start};
-use crate::common::{assert_refused, conf_state, copy_live, snapshot};
+use crate::common::{assert_refused, conf_state, copy_live, entry, snapshot};
 
 fn open(dir: &Path) -> RaftMachineStorage {
     RaftMachineStorage::open(dir, StoreOptions::default()).unwrap()
@@ -75,6 +75,22 @@ fn restored_backup_is_refused_under_its_old_id_unless_that_is_the_only_member() 
 }
 
 #[test]
+fn restored_member_with_a_committed_change_does_not_count_as_the_only_one() {
+    let dir = scratch().unwrap();
+    let original = store_of_node_1(&dir.path().join("original"), ([1], []));
+    let mut change = entry(2, 1, "");
+    change.set_entry_type(EntryType::EntryConfChange);
+    original
+        .batch()
+        .append(&[change])
+        .set_commit(2)
+        .write()
+        .unwrap();
+
+    assert_id_refused(1, &restored_copy(&original, dir.path()), "restored copy");
+}
+
+#[test]
 fn restored_sole_member_restarts_after_its_group_has_grown() {
     let dir = scratch().unwrap();
     let original = store_of_node_1(&dir.path().join("original"), ([1], []));
@@ -138,6 +154,7 @@ fn joining_node_is_recorded_with_its_first_vote() {
     node.step(request).unwrap();
     drain(&mut node, |_, _| {});
 
+    assert_id_refused(5, &storage, "belongs to node 4");
     assert_id_refused(4, &restored_copy(&storage, dir.path()), "restored copy");
 }
 

@@ -120,21 +120,79 @@ fn interrupted_import_is_refused() {
     assert_rows_refused(&open(dir.path()), ADVICE);
 }
 
-/// An import would now take the rows back behind the applied index.
 #[test]
-fn node_that_went_on_without_its_import_has_to_be_replaced() {
+fn running_node_cannot_go_on_without_its_import() {
     let dir = scratch().unwrap();
-    let storage = stopped_before_import(dir.path(), &export(&[10]));
+    let storage = open(dir.path());
+    let _node = start(&storage, &raft_config(1), Store).unwrap();
+    let received = snapshot(SNAPSHOT_INDEX, 1, &[1, 2], export(&[10]));
     let log = entries(51..52, 1);
-
     storage
         .batch()
+        .apply_snapshot(&received)
         .append(&log)
-        .set_applied(51)
         .write()
         .unwrap();
 
-    assert_rows_refused(&storage, "replace this node");
+    let own_snapshot = storage.create_snapshot(SNAPSHOT_INDEX, &conf_state(&[1, 2]), b"");
+    assert_refused(own_snapshot, ErrorKind::InvalidInput, ADVICE);
+    assert_refused(storage.set_applied(51), ErrorKind::InvalidInput, ADVICE);
+
+    import_stored(&storage);
+    storage.set_applied(51).unwrap();
+}
+
+/// The program imports the stored snapshot at each start, although it has applied later entries.
+#[test]
+fn node_continues_from_the_snapshot_after_an_import_behind_the_applied_index() {
+    let dir = scratch().unwrap();
+    let storage = stopped_before_import(dir.path(), &export(&[10]));
+    import_stored(&storage);
+    let log = entries(51..52, 1);
+    let applied = storage.batch().append(&log).put("rows", "later", "");
+    applied.set_applied(51).write().unwrap();
+
+    import_stored(&storage);
+    drop(storage);
+
+    let mut node = start(&open(dir.path()), &raft_config(1), Store).unwrap();
+    assert_eq!(*node.ready().committed_entries(), log);
+    node.store().set_applied(51).unwrap();
+}
+
+#[test]
+fn import_of_another_export_leaves_the_need_for_the_stored_one_as_it_was() {
+    let dir = scratch().unwrap();
+    let storage = stopped_before_import(dir.path(), &export(&[10]));
+    let import_other = || {
+        let families = storage.claim_families(&["rows"]).unwrap();
+        families.import(export(&[20]).as_slice()).unwrap();
+    };
+
+    import_other();
+    assert_rows_refused(&storage, ADVICE);
+
+    import_stored(&storage);
+    import_other();
+    start(&storage, &raft_config(1), Store).unwrap();
+}
+
+/// The second store has the rows already, next to those of another family.
+#[test]
+fn initial_state_that_is_an_export_needs_its_rows() {
+    let dir = scratch().unwrap();
+    let options = StoreOptions::default().with_column_families(["rows", "local"]);
+    let [empty, filled] = ["empty", "filled"]
+        .map(|name| RaftMachineStorage::create(dir.path().join(name), options.clone()).unwrap());
+    let rows = filled.batch().put("rows", "10", noise(10));
+    rows.put("local", "key", "").write().unwrap();
+
+    for storage in [&empty, &filled] {
+        storage.bootstrap(([1], []), &export(&[10])).unwrap();
+    }
+
+    assert_rows_refused(&empty, ADVICE);
+    start(&filled, &raft_config(1), Store).unwrap();
 }
 
 #[test]

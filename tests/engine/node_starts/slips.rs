@@ -1,7 +1,7 @@
 //! A loop that keeps the habits of `MemStorage` repeats no command and loses no entry.
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{Config, RawNode};
+use raft::{Config, RawNode, Storage};
 use raft_rocks::StateIndex::Memory;
 use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions, raft_config};
 use raft_rocks_testkit::scratch;
@@ -43,7 +43,7 @@ fn each_write_refuses_a_ready_that_repeats_applied_entries() {
         storage.submit_ready(&ready, drop),
         storage.store().batch().push(part).write(),
     ] {
-        let advice = "start_node, or set Config::applied";
+        let advice = "start_node, which sets Config::applied";
         assert_refused(result, ErrorKind::InvalidInput, advice);
     }
     assert_eq!(storage.store().stats().writes, 0);
@@ -84,6 +84,26 @@ fn plain_node_at_the_applied_index_may_apply_entries_before_it_writes_their_read
     assert_eq!(*ready.committed_entries(), entries(4..6, 1));
 
     storage.set_applied(5).unwrap();
+
+    storage.write_ready(&ready).unwrap();
+}
+
+#[test]
+fn read_of_the_initial_state_does_not_disturb_a_running_node() {
+    let dir = scratch().unwrap();
+    let storage = partly_applied_log(&dir);
+    let config = Config {
+        max_committed_size_per_ready: 1,
+        ..raft_config(1)
+    };
+    let mut node = start(&storage, &config, Memory(3)).unwrap();
+    let first = node.ready();
+    node.advance_append_async(first);
+    let ready = node.ready();
+    assert_eq!(*ready.committed_entries(), entries(5..6, 1));
+
+    storage.set_applied(5).unwrap();
+    storage.initial_state().unwrap();
 
     storage.write_ready(&ready).unwrap();
 }
