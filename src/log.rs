@@ -4,8 +4,8 @@
 //! - A write is validated and encoded in [`batch`], and reaches the disk through [`group_commit`].
 //! - A read takes indexes and terms from [`group_state`], and recent entries from [`entry_cache`].
 //!   Older entries come from RocksDB, optionally on the thread of [`async_fetch`].
-//! - [`safeguards`] and [`member_history`] have the facts by which the store refuses the mistakes of
-//!   a node's loop.
+//! - [`safeguards`] and [`member_history`] have the facts by which the store refuses the mistakes
+//!   of a node's loop.
 //! - [`recovery`] loads and verifies a group when it is opened. Afterwards, [`scrub`] looks for
 //!   corruption in the background, and [`watchdog`] for deleted files and slow writes.
 

@@ -664,8 +664,8 @@ fn invalid_snapshot(record: &SnapshotRecord) -> Error {
 
 /// Returns the sync that a write needs. Entries, terms, votes and snapshots need one because raft
 /// acknowledges them, and a configuration because it may have no entry in the log. A node can
-/// recover its commit and applied indexes, so these need none. Rows and metadata need one unless the
-/// write raises the applied index, because only then does a restarted node repeat it.
+/// recover its commit and applied indexes, so these need none. Rows and metadata need one unless
+/// the write raises the applied index, because only then does a restarted node repeat it.
 fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> SyncNeed {
     let next = &draft.next;
     let same_snapshot = old.snapshot == next.snapshot;

@@ -104,8 +104,8 @@ impl GroupState {
         }
     }
 
-    /// Notes that a started node has the stored members, so that no write can replace them without a
-    /// configuration change. A group without voters has yet to learn its members.
+    /// Notes that a started node has the stored members, so that no write can replace them without
+    /// a configuration change. A group without voters has yet to learn its members.
     pub(crate) fn observe_stored_members(&mut self) {
         if self.safeguards.started_node.is_some() && !self.conf_state.voters.is_empty() {
             Arc::make_mut(&mut self.member_history).observe_stored(self.applied, &self.conf_state);

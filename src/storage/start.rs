@@ -105,7 +105,8 @@ impl RaftMachineStorage {
     /// the last entry has a later term than the hard state, the call raises the term.
     ///
     /// The group records the id of the node, and that of the store, without a sync. An id that is
-    /// not yet a member may start on a copy of another node's store, and is recorded once it is one.
+    /// not yet a member may start on a copy of another node's store, and is recorded once it is
+    /// one.
     ///
     /// # Errors
     /// Nothing was written after [`ErrorKind::InvalidInput`]. Its text names the index that the
@@ -186,8 +187,8 @@ impl RaftMachineStorage {
     /// another member and on a restored backup. Its clones do so too, and other handles do not.
     ///
     /// **The node can then vote twice in a term.** This is for a driver that records and checks the
-    /// identity of its node by itself, as `DurableNode` does. One such start also corrects the record
-    /// if the first start of a group has had the id of another member.
+    /// identity of its node by itself, as `DurableNode` does. One such start also corrects the
+    /// record if the first start of a group has had the id of another member.
     #[must_use]
     pub fn with_unchecked_node_id(mut self) -> Self {
         self.checks_node_id = false;
@@ -243,8 +244,8 @@ fn rewind(log: &RaftLog, stored: &GroupState, state_index: u64) -> Result<()> {
 /// Returns the last index up to `state_index` whose members are known, and these members.
 /// `next_change` is the first configuration change after the state, and is applied.
 ///
-/// The index is a lower one if a write has passed several changes at once. That suits external data,
-/// whose loop skips the commands that it has already.
+/// The index is a lower one if a write has passed several changes at once. That suits external
+/// data, whose loop skips the commands that it has already.
 fn known_members(
     stored: &GroupState,
     state_index: u64,

@@ -267,8 +267,8 @@ impl StateMachine for External {
     }
 }
 
-/// Group 0 has its rows in the store. Groups 3 and 4 have external data, and only the log of group 3
-/// is compacted past its snapshot.
+/// Group 0 has its rows in the store. Groups 3 and 4 have external data, and only the log of group
+/// 3 is compacted past its snapshot.
 #[test]
 fn backup_without_the_external_data_is_incomplete() {
     const INCOMPLETE: i32 = 9;

@@ -61,8 +61,9 @@ impl RaftLog {
         self.write_unsynced(write)
     }
 
-    /// Notes the members before and after a change that `apply_conf_change` has applied. If the loop
-    /// has recorded the change too early, with other members, corrects that record and its snapshot.
+    /// Notes the members before and after a change that `apply_conf_change` has applied. If the
+    /// loop has recorded the change too early, with other members, corrects that record and its
+    /// snapshot.
     pub(crate) fn observe_change(&self, change: ObservedChange) -> Result<()> {
         let index = change.index;
         let members = change.after.clone();
@@ -89,9 +90,9 @@ impl RaftLog {
         update(&mut self.shared.memory.write().state)
     }
 
-    /// Warns if the applied index moves past a configuration change that `apply_conf_change` has not
-    /// seen, while `conf_state` still equals the stored configuration. The caller has then probably
-    /// passed outdated members.
+    /// Warns if the applied index moves past a configuration change that `apply_conf_change` has
+    /// not seen, while `conf_state` still equals the stored configuration. The caller has then
+    /// probably passed outdated members.
     ///
     /// The write is not refused, because a change that the application has rejected looks the same.
     pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &ConfState) {

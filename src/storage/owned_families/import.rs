@@ -1,8 +1,8 @@
 //! The replacement of a group's rows by those of an export.
 //!
 //! An import takes many writes. The group therefore has a *mark* from the installation of an
-//! export as its snapshot, or from the first write of an import, until the last write. While it has the
-//! mark, the stored snapshot is the only complete copy of the state.
+//! export as its snapshot, or from the first write of an import, until the last write. While it has
+//! the mark, the stored snapshot is the only complete copy of the state.
 
 use std::io::{self, Read, Seek};
 
@@ -24,8 +24,9 @@ const IMPORT_WRITE_BYTES: usize = 4 << 20;
 
 /// # Imports
 impl OwnedFamilies {
-    /// Reads a whole [export](crate::PinnedReader::export), and checks that these families can import
-    /// it. Changes nothing. Returns an estimate of the bytes that its rows will take in SST files.
+    /// Reads a whole [export](crate::PinnedReader::export), and checks that these families can
+    /// import it. Changes nothing. Returns an estimate of the bytes that its rows will take in SST
+    /// files.
     ///
     /// Call it before you pass a received snapshot to raft-rs, which cannot refuse it later.
     /// `export` must contain nothing else, and be at its start. Rewind it before an import.
@@ -53,17 +54,18 @@ impl OwnedFamilies {
 
     /// Replaces all rows of these families by those of an [export](crate::PinnedReader::export).
     ///
-    /// **The call is neither atomic nor synced**, so store the snapshot first. If a crash interrupts
-    /// or prevents the import, [`start_node`](RaftMachineStorage::start_node) refuses the rows until
-    /// you repeat it. A node that runs with [`StateIndex::Store`](crate::StateIndex::Store) can
-    /// neither raise its applied index nor create a snapshot meanwhile.
+    /// **The call is neither atomic nor synced**, so store the snapshot first. If a crash
+    /// interrupts or prevents the import, [`start_node`](RaftMachineStorage::start_node) refuses
+    /// the rows until you repeat it. A node that runs with
+    /// [`StateIndex::Store`](crate::StateIndex::Store) can neither raise its applied index nor
+    /// create a snapshot meanwhile.
     ///
     /// If the disk has little space compared with the group's stored snapshot, the call first frees
     /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
     ///
     /// # Errors
-    /// As [`check_import`](Self::check_import) and [`write`](Self::write). The rows stay unchanged if
-    /// the version or the families are refused, or an export of less than 4 MiB. After any other
+    /// As [`check_import`](Self::check_import) and [`write`](Self::write). The rows stay unchanged
+    /// if the version or the families are refused, or an export of less than 4 MiB. After any other
     /// error they are incomplete, until an import succeeds.
     pub fn import(&self, mut export: impl Read) -> Result<()> {
         // The reader cannot be rewound, so only an export that fits the buffer is checked ahead.
@@ -225,8 +227,8 @@ impl RaftMachineStorage {
         Ok(checksum.crc32c())
     }
 
-    /// Returns the families that the group has claimed. Without a claim, returns those that have rows
-    /// in the stored export, or all families if it has no rows.
+    /// Returns the families that the group has claimed. Without a claim, returns those that have
+    /// rows in the stored export, or all families if it has no rows.
     fn state_families(&self) -> Result<Vec<String>> {
         let db = &self.store.inner.db;
         let claimed = db.owners.claimed_by(self.group_id());

@@ -1,5 +1,5 @@
-//! `DurableNode` on small disks, and on the stores of the releases. `make crash` runs the same tests
-//! with more rounds.
+//! `DurableNode` on small disks, and on the stores of the releases. `make crash` runs the same
+//! tests with more rounds.
 #![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
