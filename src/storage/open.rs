@@ -112,11 +112,11 @@ impl RaftStore {
     /// sync marker in the [snapshot directory](StoreOptions::snapshot_dir) reveals that loss.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
-    /// ([Durability]). They are checked once: later calls of `set_options` and families that
-    /// are created later are not checked. Acknowledged writes survive a power cut, also while the
-    /// caller makes unsynced writes to other families. In rare cases, however, a cut leaves a torn
-    /// MANIFEST, which RocksDB refuses, or a gap between two WALs, which this call refuses with
-    /// [`ErrorKind::Corruption`].
+    /// ([Inside your RocksDB]). They are checked once: later calls of `set_options` and families
+    /// that are created later are not checked. Acknowledged writes survive a power cut, also while
+    /// the caller makes unsynced writes to other families. In rare cases, however, a cut leaves a
+    /// torn MANIFEST, which RocksDB refuses, or a gap between two WALs, which this call refuses
+    /// with [`ErrorKind::Corruption`].
     ///
     /// After large deletions the store flushes and compacts this family; a close waits for that.
     ///
@@ -133,7 +133,7 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: `options` ask for something that needs a database of the
     ///   store's own; [`StoreOptions`] lists these fields.
     ///
-    /// [Durability]: crate::docs::durability
+    /// [Inside your RocksDB]: crate::docs::inside_rocksdb
     pub fn open_with_db(
         db: Arc<Database>,
         column_family: &str,
