@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{env, fs, io};
 
 /// The directory of the bindings of the fork `rust-rocksdb`. The application's replacement of librocksdb-sys
-/// reports it (docs/store/dependencies.md).
+/// reports it (docs/store/forks.md).
 const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
 fn main() {

@@ -1,6 +1,6 @@
 //! Asynchronous reads: a thread of the store reads entries that the cache has dropped, so that
 //! raft's thread need not wait for the disk (rule 6 of the storage contract in
-//! docs/store/testing.md).
+//! docs/store/contract.md).
 //!
 //! 1. raft-rs asks for uncached entries. [`Fetches::read`] starts a *fetch* and defers the read.
 //! 2. The [`Fetcher`] thread reads the entries. It then passes the *context*, with which raft-rs

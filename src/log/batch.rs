@@ -9,7 +9,7 @@
 //! state in memory. Plain appends skip the draft; see [`extension`].
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
-//! docs/store/testing.md.
+//! docs/store/contract.md.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
 //! truncation, entries, hard state, commit index, rewind, configuration and applied index, created

@@ -13,7 +13,7 @@ use crate::log::term_index::TermIndex;
 /// The state of one group after its last accepted write.
 ///
 /// Cheap to clone: a write changes a copy, which replaces the original only if the write is not
-/// refused (rule 19 of the storage contract in docs/store/testing.md).
+/// refused (rule 19 of the storage contract in docs/store/contract.md).
 ///
 /// Invariants, checked by [`GroupState::check`] before every write and at open:
 /// 1. `first_index - 1 <= applied <= commit <= last_index` (rules 12 and 13).

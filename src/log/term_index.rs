@@ -1,7 +1,7 @@
 //! The terms of a log in memory, as runs of equal terms. Does no I/O.
 //!
 //! raft-rs finds conflicts by reading the term of one index after another (rule 18 of the storage
-//! contract in docs/store/testing.md), which must not need I/O. A log has one run per term, so
+//! contract in docs/store/contract.md), which must not need I/O. A log has one run per term, so
 //! the index stays small for logs of any length.
 
 use std::sync::Arc;

@@ -37,7 +37,7 @@
 //! 2. `durable <= written`: a sync covers the writes that ended before it began, and no others.
 //! 3. A request that needs a sync is acknowledged after a sync that covers it. A request that needs
 //!    none is acknowledged after all earlier requests, and so still waits for their syncs (rule 16
-//!    of the storage contract in docs/store/testing.md).
+//!    of the storage contract in docs/store/contract.md).
 //! 4. Requests are acknowledged in the order of their tickets, by one thread at a time: the
 //!    committer, a blocking caller that took both roles because the queue was idle, or the writer
 //!    of requests that no caller waits for, if no earlier one is unacknowledged.
