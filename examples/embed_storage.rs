@@ -1,4 +1,4 @@
-//! A cluster of plain `RawNode`s with blocking writes. The chapter "Your own RawNode" of the book
+//! A cluster of plain `RawNode`s with blocking writes. The chapter "Your own loop" of the book
 //! walks through it.
 //!
 //! `cargo run --example embed_storage` replicates a text on three nodes, compacts their logs, adds
