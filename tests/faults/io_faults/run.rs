@@ -214,7 +214,7 @@ impl Ran {
         let is_in_background = thread == Some(Thread::Background);
 
         // When RocksDB flushes several families, it syncs the closed WALs again
-        // (docs/store/integrity.md, "Recycled logs"). Their data is durable already, so writes
+        // (docs/store/integrity.md, "Recycled WALs"). Their data is durable already, so writes
         // may succeed until RocksDB notices the failure.
         let is_of_closed_wal =
             is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
