@@ -92,16 +92,32 @@ pub struct Config {
     #[arg(long, value_enum, default_value_t = Redirect::Forward)]
     pub redirect: Redirect,
 
+    // A key may be given in place of these paths, and clap would quote it as an unknown flag.
     /// Certificate of the cluster's authority; see `raft-rocks-ctl certs`
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "tls_cert",
+        allow_hyphen_values = true
+    )]
     tls_ca: Option<PathBuf>,
 
     /// Certificate of the node
-    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "tls_key",
+        allow_hyphen_values = true
+    )]
     tls_cert: Option<PathBuf>,
 
     /// Private key of the node
-    #[arg(long, value_name = "FILE", requires = "tls_ca")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "tls_ca",
+        allow_hyphen_values = true
+    )]
     tls_key: Option<PathBuf>,
 
     /// Allow peer addresses beyond loopback without certificates

@@ -9,6 +9,7 @@ use rcgen::{
 };
 
 use crate::error::{Error, Result};
+use crate::net::pem::{self, Role};
 use crate::net::tls::{Party, Tls, client_name, member_name, node_name};
 
 /// A certificate and its private key, in PEM.
@@ -75,8 +76,9 @@ impl Authority {
     pub fn from_pem(cluster: &str, pem: Pem) -> Result<Self> {
         check_name(cluster)?;
 
-        let key = KeyPair::from_pem(&pem.key).map_err(failure)?;
-        let issuer = Issuer::from_ca_cert_pem(&pem.certificate, key).map_err(failure)?;
+        let key = KeyPair::try_from(&pem::private_key(&pem.key)?).map_err(failure)?;
+        let (certificate, _) = pem::certificates(Role::Authority, &pem.certificate)?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(failure)?;
         Ok(Authority {
             cluster: cluster.to_owned(),
             issuer,

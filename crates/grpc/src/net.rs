@@ -8,6 +8,7 @@ pub(crate) mod incoming;
 #[cfg(feature = "testing")]
 pub(crate) mod isolation;
 pub(crate) mod link;
+pub(crate) mod pem;
 pub(crate) mod rate_limited_log;
 pub(crate) mod renewal;
 pub(crate) mod resolver;

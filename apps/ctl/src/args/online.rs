@@ -37,18 +37,23 @@ pub enum OnlineCommand {
 }
 
 /// The certificates for connections to nodes.
+// A key may be given in place of a path. The help must not show it, and clap would quote it as an
+// unknown flag, because it begins with dashes.
 #[derive(Args)]
 pub struct TlsArgs {
     /// Certificate of the cluster's authority
     #[arg(long, env = "RAFT_ROCKS_TLS_CA", value_name = "FILE")]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub tls_ca: Option<PathBuf>,
 
     /// Client certificate (raft-rocks-ctl certs --client)
     #[arg(long, env = "RAFT_ROCKS_TLS_CERT", value_name = "FILE")]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub tls_cert: Option<PathBuf>,
 
     /// Key of the client certificate
     #[arg(long, env = "RAFT_ROCKS_TLS_KEY", value_name = "FILE")]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     pub tls_key: Option<PathBuf>,
 }
 

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_testkit::scratch;
@@ -138,5 +139,37 @@ fn certs_creates_nothing_after_usage_error() {
 
         assert_eq!(output.code, FAILED, "{output}");
         assert!(!dir.exists(), "{flags:?}");
+    }
+}
+
+#[test]
+fn key_in_a_flag_or_a_variable_is_never_printed() {
+    let dir = scratch().unwrap();
+    assert_success(&certs(dir.path(), &["--client"]));
+    let [ca, certificate, path] = tls_files(dir.path(), "client");
+    let key = fs::read_to_string(path).unwrap();
+    let secret = key.lines().nth(2).unwrap();
+
+    for (flags, expected) in [
+        (&["--tls-key", &key][..], "give the path"),
+        (&[], "give the path"),
+        (&["--help"], "RAFT_ROCKS_TLS_KEY"),
+    ] {
+        let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-ctl"))
+            .args([
+                "status",
+                "127.0.0.1:1",
+                "--tls-ca",
+                &ca,
+                "--tls-cert",
+                &certificate,
+            ])
+            .args(flags)
+            .env("RAFT_ROCKS_TLS_KEY", &key)
+            .output()
+            .unwrap();
+
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains(expected) && !text.contains(secret), "{text}");
     }
 }

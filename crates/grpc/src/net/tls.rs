@@ -8,7 +8,6 @@
 //! 4. A renewal changes neither the cluster nor the party.
 
 use std::fmt;
-use std::fs;
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -22,7 +21,6 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
@@ -35,6 +33,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::incoming::{BoundedIncoming, TlsIncoming};
+use super::pem::{self, Role};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
@@ -131,20 +130,18 @@ impl Tls {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate
-    /// names no [`Party`].
+    /// names no [`Party`]. The error names the text and the cause, and quotes none of its bytes.
     pub fn from_pem(authority: &str, certificate: &str, key: &str) -> Result<Self> {
-        let unusable = |cause: &dyn fmt::Display| {
+        let parsed = Parsed::new(authority, certificate, key)?;
+        let pem = [authority, certificate, key].map(str::to_owned);
+        let credentials = load_credentials(&parsed, pem).map_err(|cause| {
             Error::invalid(format!(
                 "cannot use the certificates: {cause}; give PEM files with a matching certificate \
                  and key"
             ))
-        };
-        let leaf = CertificateDer::from_pem_slice(certificate.as_bytes())
-            .map_err(|error| unusable(&error))?;
-        let credentials =
-            load_credentials(authority, certificate, key).map_err(|error| unusable(&error))?;
+        })?;
 
-        let (cluster, party) = party_in_certificate(&leaf).map_err(|cause| {
+        let (cluster, party) = party_in_certificate(&parsed.leaf).map_err(|cause| {
             Error::invalid(format!(
                 "the certificate names no node or client of a raft-rocks cluster ({cause}); give it \
                  a DNS name such as node-1.CLUSTER.{DOMAIN}"
@@ -216,13 +213,8 @@ impl Tls {
     /// Fails unless the authority accepts this party's own certificate now.
     pub(crate) fn check_own_certificate(&self) -> Result<()> {
         let [_, certificate, _] = self.credentials.lock().pem.clone();
-        let chain =
-            Vec::from_iter(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
-
-        match chain.split_first() {
-            Some((leaf, intermediates)) => self.verify(leaf, intermediates),
-            None => Err(Error::denied("there is no certificate")),
-        }
+        let (leaf, intermediates) = pem::certificates(Role::Certificate, &certificate)?;
+        self.verify(&leaf, &intermediates)
     }
 
     /// Returns the time in which other nodes accept the current certificate.
@@ -310,11 +302,34 @@ impl Tls {
 }
 
 fn read_files([authority, certificate, key]: &[PathBuf; 3]) -> Result<[String; 3]> {
-    let read = |path: &Path| {
-        fs::read_to_string(path)
-            .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))
-    };
-    Ok([read(authority)?, read(certificate)?, read(key)?])
+    Ok([
+        pem::read(Role::Authority, authority)?,
+        pem::read(Role::Certificate, certificate)?,
+        pem::read(Role::Key, key)?,
+    ])
+}
+
+/// The contents of the three PEM texts.
+struct Parsed {
+    roots: Vec<CertificateDer<'static>>,
+    leaf: CertificateDer<'static>,
+    intermediates: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+impl Parsed {
+    fn new(authority: &str, certificate: &str, key: &str) -> Result<Self> {
+        let (first_root, mut roots) = pem::certificates(Role::Authority, authority)?;
+        roots.insert(0, first_root);
+        let (leaf, intermediates) = pem::certificates(Role::Certificate, certificate)?;
+
+        Ok(Parsed {
+            roots,
+            leaf,
+            intermediates,
+            key: pem::private_key(key)?,
+        })
+    }
 }
 
 /// Returns the time in which all certificates of a chain are valid.
@@ -333,19 +348,16 @@ fn common_validity(
     Ok(time(start)..time(end))
 }
 
-/// Parses the PEM texts, and builds the configuration of a server and its verifier from them. If
-/// the authority does not accept `certificate`, that failure is only recorded in `verified`.
+/// Builds the configuration of a server and its verifier. If the authority does not accept the
+/// certificate, that failure is only recorded in `verified`.
 fn load_credentials(
-    authority: &str,
-    certificate: &str,
-    key: &str,
+    parsed: &Parsed,
+    pem: [String; 3],
 ) -> Result<Credentials, Box<dyn std::error::Error>> {
-    let pem = [authority, certificate, key].map(str::to_owned);
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-        roots.add(root?)?;
+    for root in &parsed.roots {
+        roots.add(root.clone())?;
     }
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
 
     #[allow(
         deprecated,
@@ -358,17 +370,18 @@ fn load_credentials(
     let open_verifier = verifiers.allow_unauthenticated().build()?;
 
     // Verify our own certificate as other nodes would. Only a renewal requires success.
-    let chain =
-        CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-    let (leaf, intermediates) = chain.split_first().ok_or("no certificate")?;
-    let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
+    let verified =
+        verifier.verify_client_cert(&parsed.leaf, &parsed.intermediates, UnixTime::now());
+
+    let mut chain = vec![parsed.leaf.clone()];
+    chain.extend_from_slice(&parsed.intermediates);
     let validity = common_validity(&chain)?;
 
     let server_with = |verifier| -> Result<_, rustls::Error> {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), key.clone_key())?;
+            .with_single_cert(chain.clone(), parsed.key.clone_key())?;
         config.alpn_protocols.push(HTTP_2.to_vec());
         Ok(Arc::new(config))
     };

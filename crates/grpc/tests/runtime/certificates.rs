@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::certs::{Authority, Pem};
 use raft_rocks_grpc::proto::{self, Empty};
 use raft_rocks_grpc::{AdminClient, ErrorKind, Party, Phase, Tls};
 use raft_rocks_testkit::{scratch, until};
@@ -350,4 +350,92 @@ fn unusable_certificates_are_refused() {
         ErrorKind::Failed,
         "missing.pem",
     );
+}
+
+/// Asserts that an error names this role and cause, and has no six bytes of the key's base64, be it
+/// as text or as a list of numbers.
+#[track_caller]
+fn assert_names_cause_but_no_key(error: &raft_rocks_grpc::Error, key: &str, words: [&str; 2]) {
+    let text = format!("{error} {error:?}");
+    assert!(
+        words.iter().all(|word| text.contains(word)),
+        "{words:?}: {text}"
+    );
+
+    let base64 = String::from_iter(key.lines().filter(|line| !line.starts_with('-')));
+    for part in base64.as_bytes().windows(6) {
+        let numbers = format!("{part:?}");
+        assert!(!text.contains(str::from_utf8(part).unwrap()), "{text}");
+        assert!(!text.contains(numbers.trim_matches(['[', ']'])), "{text}");
+    }
+}
+
+#[test]
+fn error_for_a_mangled_key_names_the_cause_and_quotes_nothing() {
+    let authority = Authority::new("blue").unwrap();
+    let Pem { certificate, key } = authority.pem();
+
+    for (text, cause) in [
+        (key.replace('\n', " "), "line breaks"),
+        (key.replace('\n', "\\n"), "line breaks"),
+        (format!("\u{feff}{key}"), "byte order mark"),
+        (format!("  {}", key.replace('\n', "\n  ")), "indented"),
+        (key.replace("PRIVATE", "ENCRYPTED PRIVATE"), "encrypted"),
+        (
+            key.replacen('\n', "\nProc-Type: 4,ENCRYPTED\n", 1),
+            "encrypted",
+        ),
+        (key.replacen('\n', "", 1), "malformed"),
+        (key[..key.len() - 30].to_owned(), "truncated"),
+        (key.replace("-----", ""), "no line"),
+    ] {
+        let as_key = Tls::from_pem(certificate, certificate, &text).unwrap_err();
+        assert_names_cause_but_no_key(&as_key, key, ["the private key", cause]);
+
+        let pem = Pem {
+            certificate: certificate.clone(),
+            key: text.clone(),
+        };
+        let of_authority = Authority::from_pem("blue", pem).unwrap_err();
+        assert_names_cause_but_no_key(&of_authority, key, ["the private key", cause]);
+
+        // The files are mixed up.
+        let as_authority = Tls::from_pem(&text, certificate, key).unwrap_err();
+        assert_names_cause_but_no_key(&as_authority, key, ["the authority's certificate", ";"]);
+        let as_certificate = Tls::from_pem(certificate, &text, key).unwrap_err();
+        assert_names_cause_but_no_key(&as_certificate, key, ["the certificate", ";"]);
+    }
+}
+
+#[test]
+fn key_in_place_of_its_path_is_not_quoted_but_a_missing_path_is() {
+    let dir = scratch().unwrap();
+    let authority = Authority::new("blue").unwrap();
+    let [ca, certificate, path] = write_files(dir.path(), &authority, Party::Client);
+    let key = fs::read_to_string(&path).unwrap();
+    let base64 = String::from_iter(key.lines().filter(|line| !line.starts_with('-')));
+
+    for text in [&key, &key.replace('\n', "\\n"), &base64] {
+        let error = Tls::read(&ca, &certificate, text).unwrap_err();
+        assert_names_cause_but_no_key(&error, &key, ["the private key", "give the path"]);
+    }
+
+    fs::remove_file(&path).unwrap();
+    let error = Tls::read(&ca, &certificate, &path).unwrap_err();
+    assert_names_cause_but_no_key(&error, &key, ["the private key", path.to_str().unwrap()]);
+}
+
+/// The parser would skip the first authority of the bundle without an error.
+#[test]
+fn byte_order_mark_before_a_bundle_is_refused_and_windows_line_ends_are_not() {
+    let authorities = [(); 2].map(|()| Authority::new("blue").unwrap());
+    let roots = bundle(&[&authorities[0], &authorities[1]]);
+    let pem = authorities[0].issue(Party::Client).unwrap();
+
+    let marked = Tls::from_pem(&format!("\u{feff}{roots}"), &pem.certificate, &pem.key);
+    assert_fails(marked, ErrorKind::InvalidInput, "byte order mark");
+
+    let [roots, certificate, key] =
+        [roots, pem.certificate, pem.key].map(|text| text.replace('\n', "\r\n"));
+    Tls::from_pem(&roots, &certificate, &key).unwrap();
 }

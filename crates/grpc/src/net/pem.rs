@@ -1,0 +1,109 @@
+//! Reads certificates and private keys in PEM.
+//!
+//! Invariant: no error quotes its input. Any of the three texts may be a private key, and so may a
+//! path, if the key was put into the variable for it. The errors of the PEM parsers quote the line
+//! that they refuse, so none of them is passed on.
+
+use std::path::Path;
+use std::{fmt, fs};
+
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::error::{Error, Result};
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
+const BLOCK_START: &str = "-----BEGIN ";
+
+/// The length of the shortest key in base64, which has 32 bytes.
+const KEY_LEN_MIN: usize = 43;
+
+/// The purpose of a file or text, by which an error names it.
+#[derive(Clone, Copy)]
+pub(crate) enum Role {
+    Authority,
+    Certificate,
+    Key,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Role::Authority => "the authority's certificate",
+            Role::Certificate => "the certificate",
+            Role::Key => "the private key",
+        })
+    }
+}
+
+/// Returns the text of a file.
+pub(crate) fn read(role: Role, path: &Path) -> Result<String> {
+    fs::read_to_string(path).map_err(|error| {
+        Error::failed(if may_be_key(path) {
+            format!(
+                "cannot read {role}: {error}; its path is not shown, because it looks like the \
+                 content of a file; give the path instead"
+            )
+        } else {
+            format!("cannot read {role} in {}: {error}", path.display())
+        })
+    })
+}
+
+/// Returns whether a path could be a key in PEM or in bare base64, which has no dots.
+fn may_be_key(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let looks_like_key = text.contains("-----") || !text.contains('.');
+    text.len() >= KEY_LEN_MIN && looks_like_key && !path.exists()
+}
+
+/// Returns the first certificate of a text, and the further ones.
+pub(crate) fn certificates(
+    role: Role,
+    text: &str,
+) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>)> {
+    // The parser would skip a block behind this mark, and return only the later ones.
+    let hides_block = text
+        .strip_prefix(BYTE_ORDER_MARK)
+        .is_some_and(|rest| rest.starts_with(BLOCK_START));
+
+    match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(mut all) if !all.is_empty() && !hides_block => Ok((all.remove(0), all)),
+        _ => Err(malformed(role, text)),
+    }
+}
+
+/// Returns the first private key of a text.
+pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| malformed(Role::Key, text))
+}
+
+/// Returns the error for a text that the parser has refused, with the most likely cause.
+fn malformed(role: Role, text: &str) -> Error {
+    let start_line = text.lines().find(|line| line.contains(BLOCK_START));
+    let label = match role {
+        Role::Authority | Role::Certificate => "CERTIFICATE-----",
+        Role::Key => "PRIVATE KEY-----",
+    };
+
+    let cause = match start_line {
+        None => "it has no line that begins with BEGIN between dashes; give a file in PEM",
+        Some(line) if line.starts_with(BYTE_ORDER_MARK) => {
+            "it begins with a byte order mark; save it as UTF-8 without one"
+        }
+        Some(line) if line.contains("-----END ") => {
+            "its line breaks have become spaces or \\n; restore them"
+        }
+        Some(line) if !line.starts_with(BLOCK_START) => {
+            "its block is indented or quoted; let each line begin in the first column"
+        }
+        _ if !text.contains(label) => "it has another kind of block; check the order of the files",
+        _ if text.contains("ENCRYPTED PRIVATE KEY-----")
+            || text.contains("Proc-Type: 4,ENCRYPTED") =>
+        {
+            "it is encrypted; decrypt it with `openssl pkey`"
+        }
+        _ => "its block is truncated, malformed or of an unknown kind; give an intact file in PEM",
+    };
+    Error::invalid(format!("cannot use {role}: {cause}"))
+}
