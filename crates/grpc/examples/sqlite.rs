@@ -112,6 +112,12 @@ impl StateMachine for Database {
         }
     }
 
+    fn has_data(&self, _: &Context) -> MachineResult<bool> {
+        // Each note has a user.
+        let query = "SELECT EXISTS (SELECT * FROM users)";
+        Ok(self.connection.query_row(query, [], |row| row.get(0))?)
+    }
+
     fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
         serde_json::from_slice::<Command>(command)?;
         Ok(())

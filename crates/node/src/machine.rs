@@ -124,6 +124,16 @@ pub trait StateMachine {
         DataLocation::Memory
     }
 
+    /// Returns whether the machine has durable data that an empty one lacks. The default is `false`.
+    ///
+    /// The node asks before it joins a group, and refuses to join with such data, because the
+    /// group's first snapshot would replace it. It asks no machine in memory, and looks at the rows
+    /// of a [`RowMachine`](super::RowMachine) itself.
+    fn has_data(&self, context: &Context<'_>) -> MachineResult<bool> {
+        let _ = context;
+        Ok(false)
+    }
+
     /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a
     /// wrapper that passes `snapshot`, `freeze` and `restore` on to such a machine.
     fn row_families(&self) -> Option<Vec<&str>> {
@@ -246,6 +256,11 @@ pub(super) fn restore(
 
 pub(super) fn reload(machine: &mut impl StateMachine, context: &Context<'_>) -> Result<()> {
     into_node_result(machine.reload(context), "reload", context.index())
+}
+
+/// Asks the machine whether it has durable data.
+pub(super) fn has_data(machine: &impl StateMachine, context: &Context<'_>) -> Result<bool> {
+    into_node_result(machine.has_data(context), "look for data", context.index())
 }
 
 pub(super) fn sync(machine: &mut impl StateMachine, index: u64) -> Result<bool> {

@@ -156,14 +156,7 @@ fn key_in_a_flag_or_a_variable_is_never_printed() {
         (&["--help"], "RAFT_ROCKS_TLS_KEY"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-ctl"))
-            .args([
-                "status",
-                "127.0.0.1:1",
-                "--tls-ca",
-                &ca,
-                "--tls-cert",
-                &certificate,
-            ])
+            .args(["status", "--tls-ca", &ca, "--tls-cert", &certificate])
             .args(flags)
             .env("RAFT_ROCKS_TLS_KEY", &key)
             .output()

@@ -7,6 +7,7 @@
 //! 3. A node joins no cluster while its seeds name several.
 //! 4. A node never joins the cluster that its option `force_new_cluster` names. The option would
 //!    take effect on the new store at some later restart.
+//! 5. A node whose machine has durable data does not ask for a join, so no cluster changes for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +84,9 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
 
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
+    if let Some(refusal) = shared.first_start.join_refusal.get() {
+        return Err(refusal.clone());
+    }
 
     let invited_number = invitation.as_ref().map(|invitation| invitation.number);
     let sender = Contact {

@@ -66,6 +66,9 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
 
     let Some(membership) = membership else {
         check_is_unused(shared, &storage)?;
+        if let Err(error) = DurableNode::check_join(&storage, &machine) {
+            shared.first_start.join_refusal.get_or_init(|| error.into());
+        }
         return Ok(Opened::Waiting(machine));
     };
     let Contact {

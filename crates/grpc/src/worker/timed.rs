@@ -128,6 +128,10 @@ impl<M: StateMachine> StateMachine for Timed<M> {
         self.machine.location()
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        self.machine.has_data(context)
+    }
+
     fn row_families(&self) -> Option<Vec<&str>> {
         self.machine.row_families()
     }

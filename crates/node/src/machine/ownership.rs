@@ -112,7 +112,7 @@ fn check_covers(
     Ok(())
 }
 
-fn has_rows(storage: &RaftMachineStorage, family: &str) -> Result<bool> {
+pub(crate) fn has_rows(storage: &RaftMachineStorage, family: &str) -> Result<bool> {
     let database = storage.store().database();
     let first_row = database.scan(family, ..)?.next().transpose()?;
     Ok(first_row.is_some())

@@ -3,6 +3,8 @@
 use raft_rocks::RaftMachineStorage;
 
 use crate::error::{Error, Reason, Result};
+use crate::machine::context::{Context, WriteMode};
+use crate::machine::{self, DataLocation, StateMachine, ownership};
 use crate::membership::identity::Identity;
 use crate::options::NodeConfig;
 
@@ -119,6 +121,33 @@ pub(super) fn check_start(
         return Err(Error(Reason::WrongStart { advice, exists }));
     }
     Ok(stored.unwrap_or(requested_identity))
+}
+
+/// Describes the durable data of a machine, or returns `None` if it has none.
+pub(super) fn describe_data(
+    storage: &RaftMachineStorage,
+    machine: &impl StateMachine,
+) -> Result<Option<String>> {
+    match machine.location() {
+        DataLocation::Memory => return Ok(None),
+        DataLocation::External { applied_index } if applied_index > 0 => {
+            return Ok(Some(format!(
+                "it has data with the applied index {applied_index}"
+            )));
+        }
+        DataLocation::External { .. } | DataLocation::Store => {}
+    }
+
+    for family in machine.row_families().unwrap_or_default() {
+        if ownership::has_rows(storage, family)? {
+            return Ok(Some(format!("its column family {family:?} has rows")));
+        }
+    }
+
+    let reader = storage.store().database();
+    let context = Context::new(storage, &reader, WriteMode::Refused, 0);
+    let has_data = machine::has_data(machine, &context)?;
+    Ok(has_data.then(|| "it has data".to_owned()))
 }
 
 /// Refuses the group of another crate of this project. Its entries and snapshots have an encoding

@@ -464,3 +464,21 @@ fn snapshot_of_text_is_compressed() {
     assert!(has_rows_of_leader(&group, 2));
     assert!(group.snapshot_bytes < MIB / 10);
 }
+
+/// The third family is not the machine's, so its row does not count.
+#[test]
+fn join_is_refused_while_the_families_of_the_machine_have_rows() {
+    let mut group = Group::<Tables>::new(FAMILIES);
+    let (storage, config) = group.open(2);
+    let batch = storage.batch().put("b", "key", "kept").put("c", "key", "");
+    batch.write().unwrap();
+
+    let refusal = DurableNode::join(storage.clone(), config.clone(), tables(2));
+
+    assert_refused(refusal, InvalidInput, "family \"b\" has rows");
+    let row = storage.store().database().get("b", "key").unwrap();
+    assert_eq!(row.unwrap(), b"kept");
+
+    storage.batch().delete("b", "key").write().unwrap();
+    DurableNode::join(storage, config, tables(2)).unwrap();
+}

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use raft_rocks_grpc::node::{MachineTester, StateMachine as _};
 use raft_rocks_grpc::testing::TestCluster;
-use raft_rocks_grpc::{Consistency, ErrorKind};
+use raft_rocks_grpc::{Consistency, ErrorKind, NewMember, Phase};
 use raft_rocks_testkit::scratch;
 use rusqlite::Connection;
 
@@ -136,5 +136,39 @@ async fn local_error_stops_the_node_and_its_restart_applies_the_command() {
             .await
             .unwrap();
         assert_eq!(tables(&cluster.dir(3)), r#"{"User":"ada"}"#);
+    }
+}
+
+/// The first database has never been in a cluster. The second is the copy of a member's, and its
+/// tables are empty.
+#[tokio::test]
+async fn node_with_an_existing_database_changes_neither_it_nor_the_cluster() {
+    for (statement, evidence) in [
+        ("INSERT INTO users VALUES ('ada')", "it has data, which"),
+        ("UPDATE raft SET applied = 7", "applied index 7"),
+    ] {
+        let mut cluster = TestCluster::new(1, |dir| Database::open(dir).unwrap())
+            .formed()
+            .await;
+        let dir = cluster.dir(2);
+        drop(Database::open(&dir).unwrap());
+        Connection::open(dir.join(FILE))
+            .unwrap()
+            .execute_batch(statement)
+            .unwrap();
+        let before = tables(&dir);
+
+        let node = cluster.start(2).await;
+        let error = cluster
+            .node(1)
+            .add(NewMember::voter(cluster.address(2)))
+            .await
+            .unwrap_err();
+
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
+        assert!(error.to_string().contains(evidence), "{error}");
+        assert_eq!(node.status().phase, Phase::Empty);
+        assert_eq!(cluster.node(1).status().members.len(), 1);
+        assert_eq!(tables(&dir), before);
     }
 }
