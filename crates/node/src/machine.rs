@@ -124,7 +124,8 @@ pub trait StateMachine {
         DataLocation::Memory
     }
 
-    /// Returns whether the machine has durable data that an empty one lacks. The default is `false`.
+    /// Returns whether the machine has durable data that an empty one lacks. The default is
+    /// `false`.
     ///
     /// The node asks before it joins a group, and refuses to join with such data, because the
     /// group's first snapshot would replace it. It asks no machine in memory, and looks at the rows
