@@ -374,7 +374,8 @@ impl Group {
     }
 
     pub(super) fn initialize(&mut self, conf_state: &ConfState) -> Outcome {
-        if self.conf_state != ConfState::default() || self.last_index() != 0 {
+        let has_members = self.conf_state != ConfState::default();
+        if has_members || self.last_index() != 0 || self.hard_state.term != 0 {
             return Err(Refusal::AlreadyInitialized);
         }
 
