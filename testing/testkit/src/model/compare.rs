@@ -143,7 +143,8 @@ impl Harness {
 
         // A starting node has at least the term of its last entry, and no vote in a raised term.
         let mut starting = group.hard_state.clone();
-        let last_term = group.entries.last().map_or(0, |entry| entry.term);
+        let last_entry = group.entries.last();
+        let last_term = last_entry.map_or(group.truncated_term, |entry| entry.term);
         if starting.term < last_term {
             starting.term = last_term;
             starting.vote = raft::INVALID_ID;
