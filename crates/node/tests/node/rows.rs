@@ -396,7 +396,7 @@ fn write_that_races_with_a_start_is_refused_or_precedes_the_reload() {
         });
 
         next_batch.into_iter().nth(1).unwrap();
-        let node = DurableNode::join(storage, config, tables(1)).unwrap();
+        let node = DurableNode::bootstrap(storage, config, tables(1), &[1]).unwrap();
 
         let accepted_batches = writer.join().unwrap();
         assert_eq!(node.machine().reloads, [accepted_batches * BATCH_ROWS]);
