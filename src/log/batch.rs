@@ -582,7 +582,8 @@ pub(crate) fn encode(
         draft.put_state_records(state)?;
     }
 
-    // Each start raises the term again, and a later vote is synced together with the identity.
+    // The record of a start needs no sync. If a power cut loses it, the next start writes it again.
+    // The sync of a later vote also covers it, because it comes earlier in the WAL.
     let sync = if rare_parts.records_start {
         SyncNeed::No
     } else {
