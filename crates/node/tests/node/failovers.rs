@@ -217,6 +217,107 @@ fn each_voter_that_is_down_costs_at_most_two_ticks() {
     assert!(pauses.longest() <= TWO_TICKS, "{pauses:?}");
 }
 
+/// Loses all messages after `term`, except those of elections.
+fn lose_messages_of_later_leaders(timeline: &mut Timeline, term: u64) {
+    timeline.fault = Some(Box::new(move |envelope| {
+        let is_lost = !is_part_of_election(envelope) && envelope.term() > term;
+        vec![Duration::ZERO; usize::from(!is_lost)]
+    }));
+}
+
+/// Kills the leader, and lets its successor win an election whose result no other node learns.
+/// Returns the successor.
+fn elect_unheard_successor(timeline: &mut Timeline, leader: u64) -> u64 {
+    let term = timeline.status(leader).term;
+    lose_messages_of_later_leaders(timeline, term);
+    timeline.kill(leader);
+
+    timeline.run_until(|timeline| timeline.leader().is_some());
+    timeline.run_for(5 * MS);
+    timeline.fault = None;
+    timeline.leader().unwrap()
+}
+
+/// Regression: the voters ignored the report, because they did not know that node as their leader.
+#[test]
+fn kill_of_a_successor_before_its_first_append_costs_at_most_two_ticks() {
+    for voters in [5, 7] {
+        let mut timeline = Timeline::new(voters, NEARBY, NO_SYNC_TIME);
+        for _ in 0..20 {
+            let leader = timeline.leader().unwrap();
+            stream_commands(&mut timeline, leader, NEARBY);
+            let successor = elect_unheard_successor(&mut timeline, leader);
+            let term = timeline.status(successor).term;
+
+            timeline.kill(successor);
+
+            let pause = timeline.wait_for_leader(term);
+            assert!(pause <= TWO_TICKS, "{pause:?}");
+            timeline.rest();
+        }
+    }
+}
+
+/// Node 1 is down and has the first turn, so reports that restarted the turns would stop them all.
+#[test]
+fn repeated_reports_of_an_unheard_successor_do_not_delay_the_election() {
+    let mut timeline = Timeline::new(5, NEARBY, NO_SYNC_TIME);
+    let successor = elect_unheard_successor(&mut timeline, 1);
+    let term = timeline.status(successor).term;
+
+    timeline.kill(successor);
+    for id in followers(&timeline, successor) {
+        for repetition in 1..100 {
+            timeline.report_dead(id, successor, repetition * TICK / 2);
+        }
+    }
+
+    let pause = timeline.wait_for_leader(term);
+    assert!(pause <= TWO_TICKS, "{pause:?}");
+}
+
+/// The successor's messages take five ticks, in which the voters hear of the former leader's death
+/// again.
+#[test]
+fn report_of_another_node_does_not_depose_an_unheard_successor() {
+    let mut timeline = Timeline::new(5, NEARBY, NO_SYNC_TIME);
+    let successor = elect_unheard_successor(&mut timeline, 1);
+    let term = timeline.status(successor).term;
+    timeline.fault = Some(Box::new(move |envelope| {
+        vec![5 * TICK * u32::from(envelope.sender() == successor)]
+    }));
+
+    for id in followers(&timeline, successor) {
+        timeline.report_dead(id, 1, MS);
+    }
+    timeline.run_for(ELECTION_TIMEOUT);
+
+    assert_eq!(timeline.leader(), Some(successor));
+    assert_eq!(timeline.status(successor).term, term);
+}
+
+/// Node 5 still follows node 1 when it gets the request of node 2, and learns of both deaths in the
+/// reverse order.
+#[test]
+fn kept_request_of_a_dead_candidate_gets_no_vote() {
+    let mut timeline = Timeline::new(5, NEARBY, NO_SYNC_TIME);
+    let term = timeline.status(1).term;
+    lose_messages_of_later_leaders(&mut timeline, term);
+    timeline.cut(1);
+    for id in [2, 3, 4] {
+        timeline.report_dead(id, 1, MS);
+    }
+    timeline.run_until(|timeline| timeline.leader() == Some(2));
+    timeline.run_for(MS);
+    timeline.cut(2);
+
+    timeline.report_dead(5, 2, MS);
+    timeline.report_dead(5, 1, MS);
+    timeline.run_until(|timeline| timeline.status(5).leader.is_none());
+
+    assert_eq!(timeline.status(5).term, term);
+}
+
 /// The voter with the first turn repeats its request at each tick, and hears no response.
 #[test]
 fn deaf_voter_costs_at_most_two_ticks() {
