@@ -13,6 +13,7 @@ use raft_rocks_node::{
 
 use crate::harness::assert_refused;
 use crate::harness::counters::{FAMILY, Machine, Place};
+use crate::harness::group::Group;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Mistake {
@@ -221,4 +222,56 @@ fn check_finds_different_rows_that_the_view_does_not_read() {
         |time, context| context.put(FAMILY, (!time).to_string(), "a"),
         r#"is "a" instead of absent"#,
     );
+}
+
+/// The queue of the guide. A command is `pop`, or a job to push.
+struct Queue;
+
+impl RowMachine for Queue {
+    type Output = Option<Vec<u8>>;
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Self::Output> {
+        if command != b"pop" {
+            context.put(FAMILY, context.index().to_be_bytes(), command);
+            return Ok(None);
+        }
+
+        let Some(oldest) = context.stored()?.scan(FAMILY, ..)?.next() else {
+            return Ok(None);
+        };
+        let (key, job) = oldest?;
+        context.delete(FAMILY, key);
+        Ok(Some(job.into()))
+    }
+}
+
+const QUEUE_COMMANDS: [&str; 7] = ["a", "b", "pop", "pop", "pop", "c", "pop"];
+
+/// Regression: the scan stored an applied index, although the tester has no log.
+#[test]
+fn check_accepts_a_machine_that_scans_within_a_batch() {
+    MachineTester::check(|| Queue, &QUEUE_COMMANDS, |_, _| Ok(())).unwrap();
+}
+
+#[test]
+fn scan_sees_the_earlier_commands_of_its_batch() {
+    let mut group = Group::<Queue>::new(&[FAMILY]);
+    let mut tester = MachineTester::with_storage(Queue, group.open(1).0);
+
+    let outputs = tester.apply_batch(&QUEUE_COMMANDS).unwrap();
+
+    let jobs = Vec::from_iter(outputs.into_iter().flatten());
+    assert_eq!(jobs, [b"a", b"b", b"c"]);
+}
+
+/// A node writes the changes of a batch as soon as they have 4 MiB.
+#[test]
+fn check_accepts_a_batch_that_a_node_writes_in_parts() {
+    let jobs = [vec![1; 3 << 20], vec![2; 2 << 20], vec![3]];
+
+    MachineTester::check(|| Queue, &jobs, |_, _| Ok(())).unwrap();
 }
