@@ -91,18 +91,23 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
     }
 
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        let serializer = rmp_serde::Serializer::new(&mut bytes).with_struct_map();
-        // Within tagged enums, serde expects types such as `IpAddr` in their human-readable form.
-        let written = entry.serialize(&mut serializer.with_human_readable());
-        written.map_err(io::Error::other)?;
-        Ok(bytes)
+        to_message_pack(entry)
     }
 
     fn decode(&self, bytes: &[u8]) -> io::Result<T> {
         let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
         T::deserialize(&mut deserializer).map_err(io::Error::other)
     }
+}
+
+/// Encodes a value as the codec [`MessagePack`] does.
+pub(crate) fn to_message_pack(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let serializer = rmp_serde::Serializer::new(&mut bytes).with_struct_map();
+    // Within tagged enums, serde expects types such as `IpAddr` in their human-readable form.
+    let written = value.serialize(&mut serializer.with_human_readable());
+    written.map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 /// The codec of entries that [`MessagePack`] would change.

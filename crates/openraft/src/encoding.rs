@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::codec::{Codec, MessagePack, Postcard, Ron};
 use crate::error::{Error, Result};
+use crate::fields::lost_field;
 use crate::shape::Shape;
 use crate::types::{Record, Types};
 
@@ -56,7 +57,7 @@ pub(crate) fn engine_term<T: Types>(log_id: &T::LogId) -> u64 {
 /// Encodes an entry.
 ///
 /// # Errors
-/// `InvalidInput`: the application's data cannot be serialized, or not be read again.
+/// `InvalidInput`: the application's data cannot be serialized, or not be read again in full.
 pub(crate) fn encode_entry<T: Types>(
     codec: &dyn Codec<T::Entry>,
     entry: &T::Entry,
@@ -76,8 +77,7 @@ pub(crate) fn encode_entry<T: Types>(
     let (name, data) = if name == MessagePack::NAME {
         encode_with_fallback(entry, &log_id).map_err(refuse)?
     } else {
-        let (data, _) = round_trip(codec, entry).map_err(refuse)?;
-        (name, data)
+        (name, round_trip(codec, entry).map_err(refuse)?.bytes)
     };
 
     let mut encoded = eraftpb::Entry::default();
@@ -88,16 +88,29 @@ pub(crate) fn encode_entry<T: Types>(
     Ok(encoded)
 }
 
-/// Encodes a value and decodes it again, and returns both results. An acknowledged value that
-/// cannot be decoded would prevent every later start.
-fn round_trip<T: 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<(Vec<u8>, T)> {
+/// The bytes of a value that its codec can read again with all its fields.
+struct Readable {
+    bytes: Vec<u8>,
+    keeps_shape: bool,
+}
+
+/// Encodes a value, and checks that it can be decoded with all its fields. An acknowledged value
+/// would otherwise prevent every later start, or be applied as another command.
+fn round_trip<T: Serialize + 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<Readable> {
     let bytes = codec.encode(value)?;
     let read = codec.decode(&bytes)?;
-    Ok((bytes, read))
+
+    let keeps_shape = Shape::of(value) == Shape::of(&read);
+    if !keeps_shape && let Some(field) = lost_field(value, &read) {
+        return Err(io::Error::other(format!(
+            "it returns without its field {field:?}, as when an earlier untagged variant fits it"
+        )));
+    }
+    Ok(Readable { bytes, keeps_shape })
 }
 
 /// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
-/// the first that can read it. A refusal would stop each leader to which a client sends this
+/// the first that keeps its fields. A refusal would stop each leader to which a client sends this
 /// command.
 fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
     entry: &T,
@@ -107,13 +120,12 @@ fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
     static AMBIGUITY_WARNING: Once = Once::new();
 
     let codecs: [&'static dyn Codec<T>; 3] = [&MessagePack, &Ron, &Postcard];
-    let shape = Shape::of(entry);
     let mut fallback = None;
     let mut errors = Vec::new();
     for codec in codecs {
         let name = codec.name();
         match round_trip(codec, entry) {
-            Ok((bytes, read)) if Shape::of(&read) == shape => {
+            Ok(readable) if readable.keeps_shape => {
                 if name == Postcard::NAME {
                     POSTCARD_WARNING.call_once(|| {
                         log::warn!(
@@ -122,9 +134,9 @@ fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
                         )
                     });
                 }
-                return Ok((name, bytes));
+                return Ok((name, readable.bytes));
             }
-            Ok((bytes, _)) => fallback = fallback.or(Some((name, bytes))),
+            Ok(readable) => fallback = fallback.or(Some((name, readable.bytes))),
             Err(e) => errors.push(format!("{name}: {e}")),
         }
     }
@@ -185,9 +197,9 @@ pub(crate) fn decode_entry<T: Types>(
 /// Encodes a vote or a log id for the record at `key`.
 ///
 /// # Errors
-/// `InvalidInput`: the value cannot be serialized, or not be read again.
+/// `InvalidInput`: the value cannot be serialized, or not be read again in full.
 pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
-    let (bytes, _) = round_trip(&MessagePack, value).map_err(|e| {
+    let Readable { bytes, .. } = round_trip(&MessagePack, value).map_err(|e| {
         Error::invalid(
             "types",
             format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),

@@ -99,12 +99,12 @@
 //! # Limits
 //!
 //! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the
-//!   first codec that reads an entry back with the same structure. If none does, as with ambiguous
-//!   untagged variants, the entry is still stored, and is later read as a different value. That
-//!   case and the use of postcard each log one warning per process. The comparison does not see
-//!   differences that `Serialize` hides, such as skipped fields, and does not run for other codecs.
-//! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the
-//!   node: check all variants of your type in a test.
+//!   first codec that reads an entry back with the same structure. An entry that returns with all
+//!   its fields, but as another untagged variant, is still stored. That case and the use of
+//!   postcard each log one warning per process. The comparison does not see differences that
+//!   `Serialize` hides, such as skipped fields.
+//! - With any codec, [`append`] refuses an entry that cannot be read again, or that returns without
+//!   one of its fields. openraft then stops the node: check all variants of your type in a test.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node
 //!   stops in between, and the leader does not send the snapshot again, replace the node by one
 //!   with a new id. Deleting its data under the old id would lose its vote.
@@ -130,6 +130,7 @@ mod conversion;
 mod copy;
 mod encoding;
 mod error;
+mod fields;
 #[cfg(feature = "openraft-0-9")]
 mod legacy;
 mod log_storage;

@@ -9,20 +9,25 @@ use serde::ser::{self, Serializer};
 
 /// The sum of the hashes of the kinds and names of a value's parts. A sum does not depend on the
 /// order of a hash map or set.
-#[derive(PartialEq)]
-pub(crate) struct Shape(u64);
+#[derive(Default, PartialEq)]
+pub(crate) struct Shape {
+    sum: u64,
+    /// Whether the present part is in the key of a map. Text counts as a name there, because the
+    /// fields of a flattened struct are such keys.
+    is_in_key: bool,
+}
 
 impl Shape {
     /// Returns the shape of a value, or `None` if the value cannot be serialized.
     pub(crate) fn of(value: &impl Serialize) -> Option<Shape> {
-        let mut shape = Shape(0);
+        let mut shape = Shape::default();
         value.serialize(&mut shape).ok()?;
         Some(shape)
     }
 
     #[inline]
     fn add(&mut self, hash: u64) {
-        self.0 = self.0.wrapping_add(hash);
+        self.sum = self.sum.wrapping_add(hash);
     }
 }
 
@@ -66,7 +71,7 @@ impl Serializer for &mut Shape {
         serialize_i8(_: i8) serialize_i16(_: i16) serialize_i32(_: i32) serialize_i64(_: i64)
         serialize_u8(_: u8) serialize_u16(_: u16) serialize_u32(_: u32) serialize_u64(_: u64)
         serialize_i128(_: i128) serialize_u128(_: u128) serialize_f32(_: f32) serialize_f64(_: f64)
-        serialize_bool(_: bool) serialize_char(_: char) serialize_str(_: &str) serialize_bytes(_: &[u8])
+        serialize_bool(_: bool) serialize_char(_: char) serialize_bytes(_: &[u8])
         serialize_none() serialize_unit()
         serialize_unit_struct(name: &'static str) [name]
         serialize_unit_variant(name: &'static str, _: u32, variant: &'static str) [name, variant]
@@ -78,6 +83,14 @@ impl Serializer for &mut Shape {
         serialize_tuple_struct(name: &'static str, _: usize) [name]
         serialize_tuple_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
         serialize_struct_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
+    }
+
+    fn serialize_str(self, text: &str) -> Result<(), Error> {
+        self.add(const { hash("serialize_str") });
+        if self.is_in_key {
+            self.add(hash(text));
+        }
+        Ok(())
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
@@ -107,15 +120,15 @@ impl Serializer for &mut Shape {
 
 /// Implements the traits for the members of compound values.
 macro_rules! members {
-    ($($compound:ident: $($method:ident($($name:ident)?)),*;)*) => {$(
+    ($($compound:ident: $method:ident($($name:ident)?);)*) => {$(
         impl ser::$compound for &mut Shape {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Error> {
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Error> {
                 $(self.add(hash($name));)?
                 value.serialize(&mut **self)
-            })*
+            }
 
             fn end(self) -> Result<(), Error> {
                 Ok(())
@@ -129,7 +142,26 @@ members! {
     SerializeTuple: serialize_element();
     SerializeTupleStruct: serialize_field();
     SerializeTupleVariant: serialize_field();
-    SerializeMap: serialize_key(), serialize_value();
     SerializeStruct: serialize_field(name);
     SerializeStructVariant: serialize_field(name);
+}
+
+impl ser::SerializeMap for &mut Shape {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        let was_in_key = std::mem::replace(&mut self.is_in_key, true);
+        key.serialize(&mut **self)?;
+        self.is_in_key = was_in_key;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(&mut **self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
 }

@@ -246,6 +246,124 @@ async fn ambiguous_value_does_not_stop_the_node() {
     );
 }
 
+openraft::declare_raft_types!(Overlaps: D = Vec<Overlap>, R = ());
+
+/// Most of these variants also fit an earlier one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Overlap {
+    Delete {
+        key: u8,
+    },
+    Set {
+        key: u8,
+        value: Option<u8>,
+    },
+    Unlock {
+        lock: u8,
+        version: Option<u8>,
+    },
+    Lock {
+        lock: u8,
+        owner: u8,
+    },
+    Renew {
+        lease: u8,
+        #[serde(default)]
+        seconds: u8,
+        #[serde(flatten)]
+        flat: Empty,
+    },
+    Grant {
+        lease: u8,
+        holder: u8,
+        #[serde(flatten)]
+        flat: Empty,
+    },
+    Tag {
+        #[serde(alias = "labels")]
+        tags: HashSet<u8>,
+        note: Option<u8>,
+    },
+    Label {
+        labels: HashSet<u8>,
+    },
+    Traced {
+        traced: u8,
+        #[serde(skip_deserializing)]
+        span: Option<u8>,
+    },
+    Map(HashMap<String, u8>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Empty {}
+
+/// Appends one entry to a new log, with the default codec or with JSON.
+async fn append_overlaps(dir: &Path, is_json: bool, commands: Vec<Overlap>) -> Result<(), String> {
+    let mut log = if is_json {
+        LogStorage::<Overlaps>::with_codec(group(dir), Json("json")).unwrap()
+    } else {
+        open(dir)
+    };
+    let appended = log.blocking_append(entries(0, [commands])).await;
+    appended.map_err(|error| error.to_string())
+}
+
+/// Regression: `Set` was stored, and read as `Delete`.
+#[tokio::test]
+async fn value_that_would_lose_a_field_is_refused() {
+    let set = |value| Overlap::Set { key: 1, value };
+    let grant = Overlap::Grant {
+        lease: 1,
+        holder: 2,
+        flat: Empty {},
+    };
+    let map = HashMap::from([("key".to_owned(), 1), ("other".to_owned(), 2)]);
+    for (command, field) in [
+        (set(Some(2)), "value"),
+        (set(None), "value"),
+        (Overlap::Map(map), "other"),
+        // These two would get another field in place of the lost one.
+        (Overlap::Lock { lock: 1, owner: 2 }, "owner"),
+        (grant, "holder"),
+    ] {
+        for is_json in [false, true] {
+            let dir = scratch().unwrap();
+            let commands = vec![Overlap::Delete { key: 1 }, command.clone()];
+
+            let appended = append_overlaps(dir.path(), is_json, commands).await;
+
+            let error = appended.expect_err(field);
+            assert!(error.contains(&format!("its field {field:?}")), "{error}");
+            assert!(group(dir.path()).log_range().is_empty());
+        }
+    }
+}
+
+/// `Label` returns as `Tag`, with a renamed field, a further one, and its set in another order.
+/// `Traced` has a field that its type does not want to read.
+#[tokio::test]
+async fn value_that_changes_but_keeps_its_fields_is_stored() {
+    let label = Overlap::Label {
+        labels: (0..50).collect(),
+    };
+    let traced = Overlap::Traced {
+        traced: 1,
+        span: Some(2),
+    };
+    for command in [label, traced] {
+        for is_json in [false, true] {
+            let dir = scratch().unwrap();
+
+            let appended = append_overlaps(dir.path(), is_json, vec![command.clone()]).await;
+
+            assert_eq!(appended, Ok(()), "{command:?}");
+            assert_eq!(group(dir.path()).log_range().count(), 1);
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Json(&'static str);
 
