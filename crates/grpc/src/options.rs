@@ -162,8 +162,10 @@ impl Options {
     /// The survivor skips this check if it was removed from `CLUSTER`. Its new cluster then admits
     /// only [invited](crate::Node::add) nodes, because it may still be a seed of the former one.
     ///
-    /// While the survivor has this option and is the only member, it refuses commands whenever a
-    /// seed has the leader of another cluster, as after the return of the former majority.
+    /// While the survivor has this option and no node has joined it, it refuses commands whenever a
+    /// seed or a former member that calls it has the leader of another cluster. After that, a
+    /// former member that finds the new cluster at the address of one of its members stops with
+    /// [`ErrorKind::Replaced`](crate::ErrorKind::Replaced).
     ///
     /// The log continues at the number of microseconds since 1970. With a correct clock, an index
     /// is thus never used twice, even if the same backup is restored again.

@@ -5,6 +5,7 @@ pub(crate) mod first_start;
 pub(crate) mod intake;
 pub(crate) mod own_member;
 mod status;
+pub(crate) mod succession;
 pub(crate) mod view;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use self::first_start::FirstStart;
 use self::intake::Intake;
 use self::own_member::{Identity, OwnMember};
+use self::succession::Succession;
 use self::view::Published;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::{Contact, MemberTable};
@@ -37,6 +39,7 @@ pub(crate) struct Shared {
     pub mailbox: Arc<Mailbox>,
     pub published: Published,
     pub store: SharedStore,
+    pub succession: Succession,
     pub tasks: Tasks,
 }
 
@@ -75,6 +78,7 @@ impl Shared {
                 storage: Mutex::new(Some(storage.clone())),
                 backups,
             },
+            succession: Succession::default(),
             tasks: Tasks {
                 runtime: Handle::current(),
                 has_shared_routes: AtomicBool::new(false),
@@ -156,6 +160,10 @@ impl Shared {
 
     pub(crate) fn table(&self) -> Arc<MemberTable> {
         Arc::clone(self.address_book.lock().table())
+    }
+
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.succession.is_provisional(&self.options, &self.table())
     }
 
     pub(crate) fn leader_contact(&self) -> Option<Contact> {

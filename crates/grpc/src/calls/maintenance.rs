@@ -4,7 +4,8 @@
 //! probes its seeds and the other members in these cases:
 //! - It knows no leader. The others may have moved, lack its address, or have removed it.
 //! - It is the only member. It warns of seeds that have another cluster, and so will never join it.
-//!   With the option `force_new_cluster`, it also refuses commands while such a cluster works.
+//!
+//! The search for [`rivals`] has its own rounds, which never wait for a request to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::time::sleep;
 use super::attempt::Call;
 use super::joining::try_join;
 use super::probe::{Probed, Target, probe_all};
-use super::vacancy::find_rival;
+use super::rivals;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
@@ -56,9 +57,17 @@ impl Backoff {
     }
 }
 
-/// Tries to join, or maintains the membership, once per round. Logs the failures, and runs until
-/// the node learns of its removal or replacement. Returns that error.
+/// Runs until the node learns of its removal, or of its own or its cluster's replacement. Returns
+/// that error.
 pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
+    tokio::select! {
+        removal = run_rounds(shared) => removal,
+        replacement = rivals::watch(shared) => replacement,
+    }
+}
+
+/// Tries to join, or maintains the membership, once per round, and logs the failures.
+async fn run_rounds(shared: &Arc<Shared>) -> Error {
     let unavailable_log = RateLimitedLog::new(WARNING_INTERVAL);
     let refusal_log = RateLimitedLog::new(WARNING_INTERVAL);
     let mut backoff = Backoff::default();
@@ -88,12 +97,10 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
     }
 }
 
-/// Does one round of a member's work: looks for a rival cluster, publishes the node's address and
-/// metadata, and probes the other nodes unless it is in touch with them.
+/// Does one round of a member's work: publishes the node's address and metadata, and probes the
+/// other nodes unless it is in touch with them.
 async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     let shared = &call.shared;
-    update_rival(shared).await?;
-
     let table = shared.table();
     let has_leader = shared.published.leader().is_some();
     let own_replica = table
@@ -113,16 +120,6 @@ async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff
         *backoff = Backoff::default();
     } else if backoff.take_turn() {
         ask_others(shared, identity).await?;
-    }
-    Ok(())
-}
-
-/// Makes the survivor of a forced cluster refuse commands while it is alone and a seed works in
-/// another cluster, and accept them again afterwards. Does nothing without `force_new_cluster`.
-async fn update_rival(shared: &Arc<Shared>) -> Result<()> {
-    if shared.options.survivor()?.is_some() {
-        let rival = find_rival(shared).await;
-        *shared.intake.rival.lock() = rival;
     }
     Ok(())
 }
@@ -168,7 +165,8 @@ fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()
     let Ok(response) = probed.response else {
         return Ok(());
     };
-    if response.cluster.is_empty() {
+    // The search for rivals judges the answer of a successor.
+    if response.cluster.is_empty() || !response.successor.is_empty() {
         return Ok(());
     }
 

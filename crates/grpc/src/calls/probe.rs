@@ -87,6 +87,13 @@ pub(super) async fn probe_member(shared: &Shared, member: &Contact) -> Result<Pr
     probe(shared, channel, address, member.id).await
 }
 
+/// Probes the node at a member's address, which can have the certificate of any number.
+pub(super) async fn probe_occupant(shared: &Shared, member: &Contact) -> Result<ProbeResponse> {
+    let address = &member.address;
+    let channel = channel(address, shared.options.tls.as_ref(), None);
+    probe(shared, channel, address, member.id).await
+}
+
 /// Probes each address of a seed's name.
 ///
 /// A name such as `localhost` also has addresses in an IP family that the nodes do not use. The
@@ -151,6 +158,7 @@ async fn probe(
     let request = ProbeRequest {
         header: identity.map(|identity| identity.header_to(receiver)),
         instance: shared.own.instance.clone(),
+        lineage: shared.succession.lineage().cloned(),
     };
 
     match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {

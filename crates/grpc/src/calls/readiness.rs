@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use super::attempt::Call;
 use super::probe::probe_member;
-use super::vacancy::find_rival;
+use super::rivals::find_rival;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::DesiredRole;
 use crate::members::plan::is_joint;

@@ -3,7 +3,7 @@
 //! A forced cluster needs only that no seed runs in a cluster, because its operator has named the
 //! lost cluster, and the lost nodes cannot answer. The lack of a leader would not be enough: a
 //! supervisor repeats a refused start until one falls into the restart of another member. Nodes
-//! that were only down can return later, so the survivor keeps looking for a [rival](find_rival).
+//! that were only down can return later, so all nodes keep looking for [rivals](super::rivals).
 //!
 //! `init` needs more. A node that has lost its volume looks the same as a new one, and so may its
 //! seeds. The evidence that no cluster exists therefore has three parts:
@@ -85,31 +85,6 @@ fn cannot_ask(cause: &Error, remedy: &str) -> Error {
     Error::unavailable(format!(
         "cannot force a new cluster, because the former one may still run: {cause}; {remedy}"
     ))
-}
-
-/// Describes the conflict if this node is the only member of its cluster, and a seed has the leader
-/// of another one.
-pub(super) async fn find_rival(shared: &Arc<Shared>) -> Option<String> {
-    // The cluster of a removed node is meant to run next to its former one.
-    let table = shared.table();
-    if table.replicas.len() > 1 || table.needs_invitation {
-        return None;
-    }
-
-    let own_cluster = &shared.own.identity.get()?.cluster;
-    for probed in probe_seeds(shared, &shared.options.seeds).await {
-        if let Ok(response) = probed.response
-            && response.leader.is_some()
-            && response.cluster != *own_cluster
-        {
-            return Some(format!(
-                "it is alone in its cluster, while its seed {} works in cluster {:.32}; correct \
-                 the seeds, or stop the nodes of one cluster",
-                response.address, response.cluster
-            ));
-        }
-    }
-    None
 }
 
 /// Fails unless the answers of the seeds show that no cluster exists.

@@ -21,7 +21,7 @@ use crate::generated::peer::frame::Kind as FrameKind;
 use crate::generated::peer::peer_server::Peer;
 use crate::generated::peer::{
     Contact, Edit, Empty, ForwardRequest, ForwardResponse, Frame, Header, Invitation,
-    InviteResponse, ProbeRequest, ProbeResponse, StopRequest,
+    InviteResponse, Lineage, ProbeRequest, ProbeResponse, StopRequest,
 };
 use crate::mailbox::Arrival;
 use crate::net::connector::refuses_connections;
@@ -93,10 +93,20 @@ impl Peer for PeerService {
             response.leader = shared.leader_contact();
             response.takes_writes = shared.published.view().takes_writes();
         }
-        if let Some(header) = request.header
-            && header.cluster == response.cluster
-        {
-            self.answer_member(header, certified, &mut response)?;
+
+        let ProbeRequest {
+            header, lineage, ..
+        } = request;
+        match header {
+            Some(header) if header.cluster == response.cluster => {
+                self.answer_member(header, lineage, certified, &mut response)?;
+            }
+            Some(header) if self.replaces(&header, lineage.as_ref()) => {
+                self.answer_former_member(header, certified, &mut response)?;
+            }
+            // Only a cluster with a leader is a rival.
+            _ if self.yields_to(lineage.as_ref(), &response.cluster) => response.leader = None,
+            _ => {}
         }
         Ok(Response::new(response))
     }
@@ -230,6 +240,9 @@ impl PeerService {
         {
             self.refusals
                 .warn(|| "refused a stream from a node of another cluster".to_owned());
+            if self.replaces(header, None) {
+                self.record_former_caller(header, certified)?;
+            }
         }
 
         let instance = header.as_ref().map(|header| header.instance.clone());
@@ -341,10 +354,11 @@ impl PeerService {
 
     /// Completes the response to a probe from a current or former member: adds whether the sender
     /// was removed or replaced, and the members' addresses. Also records the sender's address,
-    /// unless it has probed this node as a seed.
+    /// unless it has probed this node as a seed, and exchanges the lineage with a current member.
     fn answer_member(
         &self,
         header: Header,
+        lineage: Option<Lineage>,
         certified: Option<u64>,
         response: &mut ProbeResponse,
     ) -> Result<()> {
@@ -364,8 +378,62 @@ impl PeerService {
         }
         if address_book.check(&sender).is_ok() {
             response.members = address_book.contacts();
+            response.next_id = address_book.table().next_id;
+
+            let succession = &self.shared.succession;
+            succession.learn(lineage);
+            response.lineage = succession.lineage().cloned();
         }
         Ok(())
+    }
+
+    /// Returns whether this node's cluster replaces that of a caller, whose lineage is `lineage`.
+    fn replaces(&self, header: &Header, lineage: Option<&Lineage>) -> bool {
+        let own = self.shared.succession.lineage();
+        own.is_some_and(|own| own.replaces(&header.cluster, lineage))
+    }
+
+    /// Turns the response to a probe from a replaced cluster into the order to stop, if the probe
+    /// was meant for one of its members, and this cluster is no longer provisional.
+    fn answer_former_member(
+        &self,
+        header: Header,
+        certified: Option<u64>,
+        response: &mut ProbeResponse,
+    ) -> Result<()> {
+        if header.receiver == ANY_RECEIVER {
+            return Ok(());
+        }
+        if self.shared.is_provisional() {
+            return self.record_former_caller(&header, certified);
+        }
+
+        check_sender(&self.shared, &header, certified)?;
+        *response = ProbeResponse {
+            successor: response.cluster.clone(),
+            cluster: header.cluster,
+            address: response.address.clone(),
+            is_replaced: true,
+            ..ProbeResponse::default()
+        };
+        Ok(())
+    }
+
+    /// Notes the call of a replaced cluster's member if this cluster may have to yield to it.
+    fn record_former_caller(&self, header: &Header, certified: Option<u64>) -> Result<()> {
+        if self.shared.is_provisional() {
+            let sender = check_sender(&self.shared, header, certified)?;
+            self.shared.succession.record_former_caller(&sender.address);
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node refuses commands for a rival, and a caller's cluster replaces its
+    /// own. That cluster must not yield in turn.
+    fn yields_to(&self, lineage: Option<&Lineage>, own_cluster: &str) -> bool {
+        let own = self.shared.succession.lineage();
+        lineage.is_some_and(|lineage| lineage.replaces(own_cluster, own))
+            && self.shared.intake.rival.lock().is_some()
     }
 
     /// Fails unless a header is from a current member to this node.

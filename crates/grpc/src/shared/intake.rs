@@ -19,7 +19,7 @@ pub(crate) struct Intake {
     pub remote_calls: Budget,
     /// The calls that let the commands in progress end before a stop.
     draining_calls: TaskTracker,
-    /// The reason for which the survivor of a forced cluster refuses commands, if it does.
+    /// The reason for which the node refuses commands while another cluster works, or may do so.
     pub rival: Mutex<Option<String>>,
 }
 

@@ -9,6 +9,7 @@ use raft_rocks_node::Envelope;
 use super::commands::Commands;
 use super::membership::Reconciler;
 use super::peers::Peers;
+use super::records;
 use super::requests::Requests;
 use super::timed::TimedNode;
 use crate::error::Result;
@@ -71,6 +72,8 @@ impl<M: Machine> EventLoop<M> {
                     Arrival::Started(id) => self.greet(id),
                 }
             }
+
+            records::store_learned_lineage(&self.shared, self.node.storage());
 
             // Delayed ticks are not made up for, or a long step would cause an election.
             if Instant::now() >= next_tick {
@@ -161,7 +164,10 @@ impl<M: Machine> EventLoop<M> {
 
         self.node.tick();
         self.commands.tick();
-        self.peers.tick(|id| self.node.report_unreachable(id));
+        self.peers.tick(|id| {
+            self.node.report_unreachable(id);
+            self.shared.succession.doubt(id);
+        });
         self.reconciler.tick(&mut self.node)
     }
 

@@ -17,10 +17,11 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks_node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
+use super::records::{self, RECORD_PREFIX, lineage_name, record_name, removal_name};
 use super::timed::{Timed, TimedNode};
 use crate::calls::vacancy::check_none_runs;
-use crate::error::{Error, ErrorKind, Result};
-use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
+use crate::error::{Error, Result};
+use crate::generated::peer::{Contact, DesiredRole, Join, Lineage, LocalRecord, MemberTable};
 use crate::machine::Machine;
 use crate::mailbox::Start;
 use crate::members::survivor::Survivor;
@@ -28,9 +29,6 @@ use crate::shared::Shared;
 use crate::shared::own_member::{Identity, random_id};
 use crate::shared::view::View;
 use crate::status::Phase;
-
-/// The name of the metadata record is this prefix and the cluster's id.
-const RECORD_PREFIX: &str = "grpc/";
 
 pub(super) enum Opened<M: Machine> {
     /// The store is empty or has moved.
@@ -43,6 +41,7 @@ struct Membership {
     cluster: String,
     contact: Contact,
     table: MemberTable,
+    lineage: Option<Lineage>,
 }
 
 /// Restarts the node of the store. Returns `Waiting` if the store is empty, or if the node has a
@@ -59,7 +58,12 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     {
         if stored.cluster == survivor.former_cluster {
             check_may_force(shared, &survivor, membership.as_ref())?;
-            return force_new_cluster(shared, machine, membership).map(Opened::Running);
+
+            let lineage = match &membership {
+                Some(former) => former.lineage_of_successor(&storage)?,
+                None => None,
+            };
+            return force_new_cluster(shared, machine, membership, lineage).map(Opened::Running);
         }
         log::info!("force_new_cluster has no effect: the store belongs to another cluster");
     }
@@ -109,7 +113,8 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     // The only member has all commands, so a forced cluster loses none. It may still be a copy,
     // whose original has gained members since. The new id of the cluster keeps the two apart.
     if membership.is_sole_member() {
-        return force_new_cluster(shared, machine, Some(membership)).map(Opened::Running);
+        let lineage = membership.lineage.clone();
+        return force_new_cluster(shared, machine, Some(membership), lineage).map(Opened::Running);
     }
 
     log::warn!(
@@ -257,6 +262,7 @@ fn force_new_cluster<M: Machine>(
     shared: &Arc<Shared>,
     machine: M,
     former: Option<Membership>,
+    lineage: Option<Lineage>,
 ) -> Result<Box<EventLoop<M>>> {
     let storage = shared.storage()?;
     let former_number = former.as_ref().map(|former| former.contact.number);
@@ -275,6 +281,7 @@ fn force_new_cluster<M: Machine>(
 
     let mut membership = Membership::for_new_cluster(shared, number, retired_numbers)?;
     membership.table.needs_invitation = was_removed;
+    membership.lineage = lineage;
     membership.store(&storage)?;
 
     let config = membership.initial_config(shared);
@@ -287,8 +294,7 @@ fn force_new_cluster<M: Machine>(
 /// Returns the microseconds since 1970. No cluster appends an entry per microsecond, so this index
 /// is above those of all earlier clusters, including the ones that the store knows nothing of.
 fn index_by_clock(shared: &Shared, storage: &RaftMachineStorage) -> u64 {
-    let clock = UNIX_EPOCH.elapsed().unwrap_or_default();
-    let index = clock.as_micros() as u64;
+    let index = clock_micros();
 
     let last_index = storage.log_range().end - 1;
     if last_index >= index {
@@ -300,6 +306,10 @@ fn index_by_clock(shared: &Shared, storage: &RaftMachineStorage) -> u64 {
         );
     }
     index
+}
+
+fn clock_micros() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
 /// Refuses the store of another program at once, before a join adds a member that cannot start.
@@ -346,6 +356,7 @@ impl Membership {
             cluster: random_id()?,
             contact,
             table,
+            lineage: None,
         })
     }
 
@@ -354,6 +365,7 @@ impl Membership {
             cluster,
             contact: record.contact.unwrap_or_default(),
             table: record.first_table.unwrap_or_default(),
+            lineage: None,
         }
     }
 
@@ -363,13 +375,9 @@ impl Membership {
         let Some(node) = stored_node(storage)? else {
             return Ok(None);
         };
-        let Some(record) = storage.metadata(record_name(&node.cluster))? else {
+        let Some(record) = records::read(storage, record_name(&node.cluster))? else {
             return Ok(None);
         };
-        let record = LocalRecord::decode(record.as_slice()).map_err(|error| {
-            let text = format!("cannot decode the node's record: {error}");
-            Error::new(ErrorKind::Corruption, text)
-        })?;
 
         // The record's table serves only until the node has stored a replicated one.
         let mut membership = Membership::from_record(node.cluster, record);
@@ -377,12 +385,25 @@ impl Membership {
         if has_replicated_table {
             membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
         }
+
+        membership.lineage = records::read(storage, lineage_name(&membership.cluster))?;
         Ok(Some(membership))
     }
 
     /// Returns whether the node has stopped because of its removal.
     fn was_removed(&self, storage: &RaftMachineStorage) -> Result<bool> {
         Ok(storage.metadata(removal_name(&self.cluster))?.is_some())
+    }
+
+    /// Returns the lineage of a cluster that an operator forces from this store. That of a removed
+    /// member has none, because it is meant to run next to its former cluster.
+    fn lineage_of_successor(&self, storage: &RaftMachineStorage) -> Result<Option<Lineage>> {
+        if self.was_removed(storage)? {
+            return Ok(None);
+        }
+
+        let lineage = Lineage::forced_from(&self.cluster, self.lineage.clone(), clock_micros());
+        Ok(Some(lineage))
     }
 
     fn is_sole_member(&self) -> bool {
@@ -400,15 +421,18 @@ impl Membership {
         }
     }
 
-    /// Writes and syncs the node's `LocalRecord`.
+    /// Writes and syncs the node's `LocalRecord` and its lineage.
     fn store(&self, storage: &RaftMachineStorage) -> Result<()> {
         let record = LocalRecord {
             contact: Some(self.contact.clone()),
             first_table: Some(self.table.clone()),
         };
-        let batch = storage
+        let mut batch = storage
             .batch()
             .put_metadata(record_name(&self.cluster), record.encode_to_vec());
+        if let Some(lineage) = &self.lineage {
+            batch = batch.put_metadata(lineage_name(&self.cluster), lineage.encode_to_vec());
+        }
         Ok(batch.must_sync().write()?)
     }
 
@@ -455,6 +479,13 @@ impl Membership {
             self.contact.address_version += 1;
             self.store(node.storage())?;
         }
+
+        // A sole voter leads at once. Other nodes look for rivals while they wait for an election.
+        let may_have_rival = !self.is_sole_member() || shared.options.survivor()?.is_some();
+        if may_have_rival && node.members().voters == [self.contact.id] {
+            let reason = "it has not asked the other nodes for their cluster yet";
+            *shared.intake.rival.lock() = Some(reason.to_owned());
+        }
         self.into_event_loop(shared, node)
     }
 
@@ -469,6 +500,7 @@ impl Membership {
             cluster,
             contact,
             table,
+            lineage,
         } = self;
         log::info!(
             "node {} of cluster {cluster} runs at {} with the Raft id {}",
@@ -482,6 +514,10 @@ impl Membership {
         address_book.learn(&contact);
         drop(address_book);
 
+        if let Some(lineage) = lineage {
+            shared.succession.set_stored(lineage);
+        }
+
         let contact = Arc::new(contact);
         shared.own.identity.get_or_init(|| Identity {
             cluster,
@@ -490,12 +526,4 @@ impl Membership {
         });
         EventLoop::new(shared, node).map(Box::new)
     }
-}
-
-fn record_name(cluster: &str) -> String {
-    format!("{RECORD_PREFIX}{cluster}")
-}
-
-fn removal_name(cluster: &str) -> String {
-    format!("{RECORD_PREFIX}{cluster}/removed")
 }

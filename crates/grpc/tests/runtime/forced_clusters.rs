@@ -1,5 +1,7 @@
 //! Directories that cannot restart, and forced clusters.
 
+mod returns;
+
 use std::fs;
 
 use raft_rocks::{RaftMachineStorage, RaftStore};
