@@ -6,6 +6,7 @@
 //!
 //! - [`applier`] makes the calls of a node, and keeps the data consistent with the log in a crash.
 //! - [`context`] is the machine's access to the store.
+//! - [`history`] has the id that ties external data to its group.
 //! - [`rows`] writes and restores the snapshots of a machine that consists of column families.
 //! - [`ownership`] checks at a start that such a machine may have its families.
 //! - [`digests`] hashes the changes, and [`comparison`] finds the members whose hashes differ.
@@ -15,6 +16,7 @@ pub(crate) mod applier;
 pub(crate) mod comparison;
 pub(crate) mod context;
 pub(crate) mod digests;
+pub(crate) mod history;
 pub(crate) mod ownership;
 pub(crate) mod rows;
 pub(crate) mod tester;
@@ -135,6 +137,13 @@ pub trait StateMachine {
         Ok(false)
     }
 
+    /// Returns the [`Context::history_id`] that [external](DataLocation::External) data has stored
+    /// with its index. The node asks at its start, and refuses the data of another group. It checks
+    /// nothing after `None`, which is the default.
+    fn history_id(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a
     /// wrapper that passes `snapshot`, `freeze` and `restore` on to such a machine.
     fn row_families(&self) -> Option<Vec<&str>> {
@@ -162,7 +171,7 @@ pub enum DataLocation {
     Store,
     /// The data is in a database of the application. Each change of it is atomic with a record of
     /// [`Context::index`], and needs no sync. That change is a `restore`, an `apply`, or all
-    /// commands of a [batch](StateMachine::end_batch).
+    /// commands of a [batch](StateMachine::end_batch). Record [`Context::history_id`] in it too.
     ///
     /// If the data is behind the store at a start, the node rebuilds it from the stored snapshot
     /// and the log, or refuses it unchanged. A [backup](crate::DurableNode::begin_backup) has both.

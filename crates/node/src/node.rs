@@ -138,6 +138,13 @@ impl<M: StateMachine> DurableNode<M> {
         self.guarded(|node| {
             let identity = &mut node.membership.identity;
             identity.admit(&envelope, node.raw.store())?;
+
+            if let Some(id) = envelope.cluster.history_id {
+                let history = &mut node.state.applier.history;
+                history
+                    .learn(node.raw.store(), id)
+                    .map_err(fuse::into_fatal)?;
+            }
             node.receive(envelope).map_err(fuse::into_fatal)
         })
     }

@@ -112,6 +112,8 @@ pub struct ClusterId {
     pub origin: u32,
     #[prost(uint64, tag = "3")]
     pub group: u64,
+    #[prost(fixed64, optional, tag = "4")]
+    pub history_id: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

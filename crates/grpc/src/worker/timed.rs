@@ -132,6 +132,10 @@ impl<M: StateMachine> StateMachine for Timed<M> {
         self.machine.has_data(context)
     }
 
+    fn history_id(&self) -> Option<u64> {
+        self.machine.history_id()
+    }
+
     fn row_families(&self) -> Option<Vec<&str>> {
         self.machine.row_families()
     }

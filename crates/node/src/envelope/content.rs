@@ -23,6 +23,9 @@ pub(crate) struct ClusterId {
     /// The id of the group in its store.
     #[prost(uint64, tag = "3")]
     pub group: u64,
+    /// The id of the group's history, if the sender has external data and knows one.
+    #[prost(fixed64, optional, tag = "4")]
+    pub history_id: Option<u64>,
 }
 
 impl ClusterId {
@@ -31,6 +34,7 @@ impl ClusterId {
             name_hash: xxhash_rust::xxh3::xxh3_64(name.as_bytes()),
             origin,
             group,
+            history_id: None,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The backups, rebuilds and batches of a machine whose data is outside of the store.
 
+mod histories;
+
 use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

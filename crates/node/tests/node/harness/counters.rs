@@ -91,6 +91,8 @@ pub struct Machine {
     file: PathBuf,
     /// The index of the last command or snapshot.
     pub index: u64,
+    /// The id that came with that index.
+    pub history_id: Option<u64>,
     /// Whether a command awaits the end of its batch.
     pub has_open_batch: bool,
     counters: Counters,
@@ -114,11 +116,12 @@ pub struct Machine {
 impl Machine {
     pub fn open(place: Place, file: PathBuf, ballast: fn(u64) -> u64) -> Self {
         let saved = fs::read(&file).map(|bytes| serde_json::from_slice(&bytes).unwrap());
-        let (index, counters) = saved.unwrap_or_default();
+        let (index, counters, history_id) = saved.unwrap_or_default();
         Machine {
             place,
             file,
             index,
+            history_id,
             has_open_batch: false,
             counters,
             ballast,
@@ -182,7 +185,7 @@ impl Machine {
         {
             fs::write(
                 &self.file,
-                serde_json::to_vec(&(index, &self.counters)).unwrap(),
+                serde_json::to_vec(&(index, &self.counters, self.history_id)).unwrap(),
             )
             .unwrap();
         }
@@ -249,6 +252,7 @@ impl StateMachine for Machine {
     fn end_batch(&mut self, context: &Context) -> MachineResult<()> {
         assert!(std::mem::take(&mut self.has_open_batch), "an empty batch");
         assert_eq!(context.index(), self.index);
+        self.history_id = context.history_id();
 
         if matches!(self.place, Place::File | Place::UnsyncedFile) {
             self.changed(self.index, false);
@@ -311,6 +315,7 @@ impl StateMachine for Machine {
         std::io::copy(&mut snapshot, &mut std::io::sink())?;
 
         self.restores += 1;
+        self.history_id = context.history_id();
         self.changed(context.index(), false);
         Ok(())
     }
@@ -326,6 +331,10 @@ impl StateMachine for Machine {
             Place::Store | Place::Rows => DataLocation::Store,
             Place::File | Place::UnsyncedFile => DataLocation::External { applied_index },
         }
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        self.history_id
     }
 
     fn row_families(&self) -> Option<Vec<&str>> {

@@ -91,7 +91,7 @@ pub struct Member {
     pub divergence: Option<raft_rocks_node::Error>,
     pub dir: PathBuf,
     /// The file of external data.
-    data: PathBuf,
+    pub data: PathBuf,
 }
 
 impl Member {

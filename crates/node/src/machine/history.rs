@@ -1,0 +1,131 @@
+//! The id of a group's history, by which a start recognises the external data of another group.
+//!
+//! A leader that knows no id draws a random one, and each envelope names that of its sender. The
+//! machine stores it with its index. All members thus accept each other's data, and groups that
+//! were founded alike do not.
+//!
+//! Two leaders can draw an id each, for example while older builds, which pass none on, are among
+//! the voters. A node therefore keeps all ids that it has heard, and uses the lowest.
+//!
+//! ```text
+//! metadata record: | id: 8, big-endian | further ids |
+//! ```
+
+use std::collections::BTreeSet;
+
+use raft_rocks::RaftMachineStorage;
+
+use crate::error::{Error, ErrorKind, Reason, Result};
+use crate::machine::{DataLocation, StateMachine};
+use crate::random::random_id;
+
+/// The name of the metadata record. It is not a part of the identity, which a forced cluster
+/// replaces, and from which older builds would drop it.
+const RECORD: &str = "durable-node/history";
+
+/// The ids under which this node knows the history of its group.
+///
+/// Invariants:
+/// 1. An id is durable in the store before the machine gets it, unless it is from the machine.
+/// 2. No id is ever removed, so older data of the group stays acceptable.
+#[derive(Default)]
+pub(crate) struct History {
+    ids: BTreeSet<u64>,
+    /// Whether the machine has external data. The node of another machine ignores all ids.
+    is_used: bool,
+    /// Whether the only id is from the machine, and the store lacks it.
+    is_unsaved: bool,
+}
+
+impl History {
+    /// Reads the ids at a start, and refuses the data of another history. Writes nothing.
+    pub(crate) fn load(storage: &RaftMachineStorage, machine: &impl StateMachine) -> Result<Self> {
+        let DataLocation::External { applied_index } = machine.location() else {
+            return Ok(History::default());
+        };
+        let mut history = History {
+            ids: read_ids(storage)?,
+            is_used: true,
+            is_unsaved: false,
+        };
+
+        // A new group can begin with the former data of another one, and must not inherit its id.
+        let has_log = storage.log_range().end > 1;
+        let Some(found) = machine.history_id().filter(|_| has_log) else {
+            return Ok(history);
+        };
+
+        match history.id() {
+            // The store is adopted, or is from an older build, so it has no evidence.
+            None => {
+                history.ids.insert(found);
+                history.is_unsaved = true;
+            }
+            Some(expected) if applied_index > 0 && !history.ids.contains(&found) => {
+                let reason = format!(
+                    "its data belongs to another cluster: it has the history id {found:016x}, and \
+                     the store has {expected:016x}; correct the paths, or move this data aside and \
+                     replace the node"
+                );
+                return Err(Error::invalid("machine", reason));
+            }
+            Some(_) => {}
+        }
+        Ok(history)
+    }
+
+    /// Returns the id for the machine and for the other members.
+    pub(crate) fn id(&self) -> Option<u64> {
+        self.ids.first().copied()
+    }
+
+    /// Stores an id that `load` has taken from the machine, once the start has accepted its data.
+    pub(crate) fn save(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        if self.is_unsaved {
+            write_ids(storage, &self.ids)?;
+            self.is_unsaved = false;
+        }
+        Ok(())
+    }
+
+    /// Draws an id unless one is known. Only a leader may call this.
+    pub(crate) fn draw_if_missing(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        if !self.is_used || self.id().is_some() {
+            return Ok(());
+        }
+        self.learn(storage, u128::from_be_bytes(random_id()?) as u64)
+    }
+
+    /// Adds an id of this group. On a full disk it stays unknown, and a later call tries again.
+    pub(crate) fn learn(&mut self, storage: &RaftMachineStorage, id: u64) -> Result<()> {
+        if !self.is_used || self.ids.contains(&id) {
+            return Ok(());
+        }
+
+        let mut ids = self.ids.clone();
+        ids.insert(id);
+        match write_ids(storage, &ids) {
+            Ok(()) => self.ids = ids,
+            Err(error) if error.kind() == ErrorKind::StorageFull => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+fn read_ids(storage: &RaftMachineStorage) -> Result<BTreeSet<u64>> {
+    let record = storage.metadata(RECORD)?.unwrap_or_default();
+    let (ids, []) = record.as_chunks() else {
+        return Err(Error(Reason::CorruptRecord {
+            name: RECORD,
+            evidence: format!("expected a multiple of 8 bytes, found {}", record.len()),
+        }));
+    };
+    Ok(ids.iter().copied().map(u64::from_be_bytes).collect())
+}
+
+fn write_ids(storage: &RaftMachineStorage, ids: &BTreeSet<u64>) -> Result<()> {
+    let record = Vec::from_iter(ids.iter().flat_map(|id| id.to_be_bytes()));
+    let batch = storage.batch().put_metadata(RECORD, record);
+    Ok(batch.must_sync().write()?)
+}
