@@ -22,7 +22,7 @@ pub(crate) mod rows;
 pub(crate) mod tester;
 
 use std::any::Any;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::context::Context;
@@ -88,7 +88,8 @@ pub trait StateMachine {
     }
 
     /// Writes the whole state to `out`, which is buffered. Return the errors of `out`: after that
-    /// of a full disk, the node continues and asks again later.
+    /// of a full disk, the node continues and asks again later. So it does after any other
+    /// [`io::Error`] of the kind `StorageFull`, such as that of a temporary file.
     fn snapshot(&self, out: &mut dyn Write, context: &Context<'_>) -> MachineResult<()>;
 
     /// Returns a function that writes the current state as [`snapshot`](Self::snapshot) would, even
@@ -238,7 +239,7 @@ pub(super) fn snapshot(
     context: &Context<'_>,
 ) -> Result<()> {
     let result = machine.snapshot(out, context);
-    into_node_result(result, "create a snapshot", context.index())
+    into_snapshot_result(result, context.index())
 }
 
 pub(super) fn freeze(
@@ -250,7 +251,21 @@ pub(super) fn freeze(
 
 /// Writes the state that was frozen at `index`.
 pub(super) fn write_frozen(state: FrozenState, out: &mut dyn Write, index: u64) -> Result<()> {
-    into_node_result(state(out), "create a snapshot", index)
+    into_snapshot_result(state(out), index)
+}
+
+/// Converts the result of a snapshot. A full disk keeps its kind, so that the node continues.
+fn into_snapshot_result(result: MachineResult<()>, index: u64) -> Result<()> {
+    const OP: &str = "create a snapshot";
+
+    let Err(cause) = result else {
+        return Ok(());
+    };
+    match cause.downcast::<io::Error>() {
+        Ok(error) if error.kind() == io::ErrorKind::StorageFull => Err(Error::io(OP, *error)),
+        Ok(error) => into_node_result(Err(error), OP, index),
+        Err(cause) => into_node_result(Err(cause), OP, index),
+    }
 }
 
 /// Restores a snapshot. A failed write of the context takes precedence over the machine's result.
