@@ -148,10 +148,12 @@ powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with f
 		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part borrowed --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
 
-cachecuts: setup ## Checks IMAGES (600) power cuts of a disk with a volatile cache on ext4 and xfs, with a control on each (needs root and FUSE)
+cachecuts: setup ## Checks IMAGES (600) power cuts of a disk with a volatile cache on ext4 and xfs, and a third as many of the SQLite example, with controls (needs root and FUSE)
 	@scripts/setup crash
 	@$(BUILD_CRASH_PROGRAM)
 	@$(STAGE) "power cuts with a volatile cache" $(CRASH_PROGRAM) --part "volatile cache" --rounds $(IMAGES) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/cache
+	@$(STAGE) "power cuts of the SQLite example" env RAFT_ROCKS_FORBID_SKIPS=true RAFT_ROCKS_CUT_IMAGES=$$((($(IMAGES) + 2) / 3)) \
+		$(CAMPAIGN) $(REST) --test sqlite power_cuts:: -- $(SKIP_BRIEF) --nocapture
 
 openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; CRASH_ROUNDS (160) scales it
 	@scripts/setup mounts

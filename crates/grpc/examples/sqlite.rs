@@ -11,12 +11,15 @@
 //!
 //! Then try `user ada`, `note ada hello`, `notes ada`, `delete ada` and `backup DIR`.
 
-use std::fs::File;
-use std::io::{Read, Write};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use raft_rocks_grpc::node::{Context, DataLocation, FrozenState, MachineResult, StateMachine};
 use raft_rocks_grpc::{Consistency, Node, Options};
+use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, ErrorCode, OpenFlags, params};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
@@ -24,11 +27,27 @@ use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 /// The name of the database in the node's directory.
 pub(crate) const FILE: &str = "data.sqlite";
 
-/// All constraints are immediate, so a violation undoes only its own statement.
-const SCHEMA: &str = "
+/// The folders next to the database for the copy that a snapshot reads, and a restore writes.
+const OUTGOING: &str = "sqlite-outgoing";
+const INCOMING: &str = "sqlite-incoming";
+
+/// The first bytes of each database file.
+const MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// The growth of the WAL after which the node waits for readers, to empty it.
+const WAL_GROWTH_BYTES_MAX: u64 = 8 << 20;
+const WAIT_FOR_READERS: Duration = Duration::from_millis(100);
+const WAIT_FOR_LOCKS: Duration = Duration::from_secs(5);
+
+const SETTINGS: &str = "
     PRAGMA journal_mode = WAL;
+    PRAGMA journal_size_limit = 4194304;
     PRAGMA synchronous = NORMAL;
     PRAGMA foreign_keys = ON;
+";
+
+/// All constraints are immediate, so a violation is found within its command.
+const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS users (name TEXT PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS notes (
         id INTEGER PRIMARY KEY,
@@ -38,9 +57,11 @@ const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS notes_by_user ON notes (user);
     CREATE TABLE IF NOT EXISTS raft (id INTEGER PRIMARY KEY, applied INTEGER, syncs INTEGER);
     INSERT OR IGNORE INTO raft VALUES (0, 0, 0);
+    CREATE TABLE IF NOT EXISTS raft_history (id INTEGER PRIMARY KEY, history_id INTEGER);
+    INSERT OR IGNORE INTO raft_history VALUES (0, NULL);
 ";
 
-/// Each command has one fixed statement. Arbitrary SQL could call `random()` or read the clock.
+/// Each command has fixed statements. Arbitrary SQL could call `random()` or read the clock.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Command {
     AddUser { name: String },
@@ -51,39 +72,59 @@ pub(crate) enum Command {
 /// The number of changed rows, or the text of a violated constraint.
 pub(crate) type Output = Result<usize, String>;
 
-/// A row in a snapshot.
-#[derive(Serialize, Deserialize)]
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// A row in the snapshots of earlier versions, which stores and backups can still have.
+#[derive(Deserialize)]
 enum Row {
     User(String),
     Note(i64, String, String),
 }
 
 /// Invariants:
-/// 1. Each transaction that changes the data also records its log index.
+/// 1. Each transaction that changes the data also records its log index and the history id.
 /// 2. A transaction is open only from the first command of a batch to the end of that batch.
 /// 3. No other process changes the database from the open on, or `initial_index` could be outdated.
 pub(crate) struct Database {
     path: PathBuf,
     connection: Connection,
-    /// The recorded index at the time of the open.
+    /// The recorded values at the time of the open.
     initial_index: u64,
+    initial_history_id: Option<u64>,
+    /// The smallest size of the WAL since the last attempt to empty it.
+    wal_bytes: u64,
     _lock: File,
 }
 
 impl Database {
     pub fn open(dir: &Path) -> MachineResult<Database> {
-        std::fs::create_dir_all(dir)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let _lock = File::create(dir.join("data.lock"))?;
         _lock
             .try_lock()
             .map_err(|error| format!("cannot lock {}: {error}; stop its node", dir.display()))?;
 
+        // SQLite gives the mode of this file to its WAL too.
         let path = dir.join(FILE);
+        if !path.try_exists()? {
+            let mut options = File::options();
+            options.create(true).append(true).mode(0o600).open(&path)?;
+        }
+
+        // A kill can leave a copy behind.
+        drop(Scratch::next_to(&path, OUTGOING));
+        drop(Scratch::next_to(&path, INCOMING));
+
         let connection = Connection::open(&path)?;
+        connection.execute_batch(SETTINGS)?;
         connection.execute_batch(SCHEMA)?;
 
+        let query = "SELECT history_id FROM raft_history";
+        let history_id: Option<i64> = connection.query_row(query, [], |row| row.get(0))?;
         Ok(Database {
             initial_index: applied_index(&connection)?,
+            initial_history_id: history_id.map(i64::cast_unsigned),
+            wal_bytes: 0,
             path,
             connection,
             _lock,
@@ -94,12 +135,73 @@ impl Database {
         self.connection.prepare_cached(statement)?.execute(values)
     }
 
-    /// Ends the open transaction, whose changes are those up to `index`. It needs no sync, because
-    /// the node can apply these commands again.
-    fn commit(&self, index: u64) -> MachineResult<()> {
-        self.execute("UPDATE raft SET applied = ?", [i64::try_from(index)?])?;
-        self.execute("COMMIT", [])?;
+    /// Runs the statements of a command.
+    fn run(&self, command: Command) -> rusqlite::Result<usize> {
+        match command {
+            Command::AddUser { name } => self.execute("INSERT INTO users VALUES (?)", [name]),
+            Command::DeleteUser { name } => {
+                self.execute("DELETE FROM users WHERE name = ?", [name])
+            }
+            Command::AddNote { user, text } => {
+                self.execute("INSERT INTO notes VALUES (NULL, ?, ?)", [user, text])
+            }
+        }
+    }
+
+    /// Empties a WAL that a restore or overlapping readers have inflated. If a reader takes too
+    /// long, the next attempt follows after further growth.
+    fn trim_wal(&mut self) -> MachineResult<()> {
+        let wal = format!("{}-wal", self.connection.path().unwrap_or_default());
+        let wal_bytes = || fs::metadata(&wal).map_or(0, |file| file.len());
+
+        let bytes = wal_bytes();
+        self.wal_bytes = self.wal_bytes.min(bytes);
+        if bytes - self.wal_bytes > WAL_GROWTH_BYTES_MAX {
+            self.connection.busy_timeout(WAIT_FOR_READERS)?;
+            self.connection
+                .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?;
+            self.connection.busy_timeout(WAIT_FOR_LOCKS)?;
+            self.wal_bytes = wal_bytes();
+        }
         Ok(())
+    }
+
+    /// Replaces the database by the one in `file`, in one transaction.
+    fn restore_file(&mut self, mut file: impl Read, context: &Context) -> MachineResult<()> {
+        let scratch = Scratch::next_to(&self.path, INCOMING);
+        let path = scratch.create()?;
+        io::copy(&mut file, &mut File::create(&path)?)?;
+
+        // The copy gets its index first, so that it arrives together with the data.
+        let copy = open_copy(&path)?;
+        copy.execute_batch(SCHEMA)?;
+        record(&copy, context)?;
+
+        // A new node may lack the page size of its cluster, which cannot change in WAL mode.
+        if page_size(&copy)? != page_size(&self.connection)? {
+            self.connection
+                .execute_batch("PRAGMA journal_mode = DELETE")?;
+        }
+        copy_pages(&copy, &mut self.connection, || Ok(()))?;
+        Ok(self.connection.execute_batch(SETTINGS)?)
+    }
+
+    fn restore_rows(&self, rows: impl Read, context: &Context) -> MachineResult<()> {
+        self.connection
+            .execute_batch("BEGIN IMMEDIATE; DELETE FROM notes; DELETE FROM users")?;
+
+        for row in serde_json::Deserializer::from_reader(rows).into_iter() {
+            match row? {
+                Row::User(name) => self.execute("INSERT INTO users VALUES (?)", [name])?,
+                Row::Note(id, user, text) => self.execute(
+                    "INSERT INTO notes VALUES (?, ?, ?)",
+                    params![id, user, text],
+                )?,
+            };
+        }
+
+        record(&self.connection, context)?;
+        Ok(self.connection.execute_batch("COMMIT")?)
     }
 }
 
@@ -110,6 +212,10 @@ impl StateMachine for Database {
         DataLocation::External {
             applied_index: self.initial_index,
         }
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        self.initial_history_id
     }
 
     fn has_data(&self, _: &Context) -> MachineResult<bool> {
@@ -128,39 +234,36 @@ impl StateMachine for Database {
             self.execute("BEGIN IMMEDIATE", [])?;
         }
 
-        let result = match serde_json::from_slice(command)? {
-            Command::AddUser { name } => self.execute("INSERT INTO users VALUES (?)", [name]),
-            Command::DeleteUser { name } => {
-                self.execute("DELETE FROM users WHERE name = ?", [name])
-            }
-            Command::AddNote { user, text } => {
-                self.execute("INSERT INTO notes VALUES (NULL, ?, ?)", [user, text])
-            }
-        };
-
-        match result {
-            Ok(changed_rows) => Ok(Ok(changed_rows)),
+        self.execute("SAVEPOINT command", [])?;
+        let output = match self.run(serde_json::from_slice(command)?) {
+            Ok(changed_rows) => Ok(changed_rows),
             // Every node finds the same violation.
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
-                Ok(Err(error.to_string()))
+                self.execute("ROLLBACK TO command", [])?;
+                Err(error.to_string())
             }
             // Any other error is local, such as a full disk. As an output, it would let this node
             // skip a command that the others have applied.
-            Err(error) => Err(error.into()),
-        }
+            Err(error) => return Err(error.into()),
+        };
+
+        self.execute("RELEASE command", [])?;
+        Ok(output)
     }
 
     fn end_batch(&mut self, context: &Context) -> MachineResult<()> {
-        self.commit(context.index())
+        // The commit needs no sync, because the node can apply these commands again.
+        record(&self.connection, context)?;
+        self.execute("COMMIT", [])?;
+        self.trim_wal()
     }
 
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
         // This commit syncs the whole WAL. SQLite 3.53 would skip one that changes no byte, and
         // with it the sync, so the counter has to grow.
         self.connection.execute_batch("PRAGMA synchronous = FULL")?;
-        self.execute("BEGIN IMMEDIATE", [])?;
-        self.execute("UPDATE raft SET syncs = syncs + 1", [])?;
-        self.commit(index)?;
+        let update = "UPDATE raft SET applied = ?, syncs = syncs + 1";
+        self.execute(update, [i64::try_from(index)?])?;
 
         self.connection
             .execute_batch("PRAGMA synchronous = NORMAL")?;
@@ -173,27 +276,25 @@ impl StateMachine for Database {
         reader.execute_batch("BEGIN")?;
         applied_index(&reader)?;
 
-        Ok(Some(Box::new(move |out| write_rows(&reader, out))))
+        let path = self.path.clone();
+        Ok(Some(Box::new(move |out| write_file(reader, &path, out))))
     }
 
     fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        write_rows(&self.connection, out)
+        write_file(open_reader(&self.path)?, &self.path, out)
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
-        self.connection
-            .execute_batch("BEGIN IMMEDIATE; DELETE FROM notes; DELETE FROM users")?;
+        let mut start = Vec::new();
+        snapshot.take(MAGIC.len() as u64).read_to_end(&mut start)?;
 
-        for row in serde_json::Deserializer::from_reader(snapshot).into_iter() {
-            match row? {
-                Row::User(name) => self.execute("INSERT INTO users VALUES (?)", [name])?,
-                Row::Note(id, user, text) => self.execute(
-                    "INSERT INTO notes VALUES (?, ?, ?)",
-                    params![id, user, text],
-                )?,
-            };
+        let whole = start.as_slice().chain(snapshot);
+        if start == MAGIC {
+            self.restore_file(whole, context)?;
+        } else {
+            self.restore_rows(whole, context)?;
         }
-        self.commit(context.index())
+        self.trim_wal()
     }
 }
 
@@ -201,25 +302,95 @@ pub(crate) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
 }
 
+/// Opens a temporary database, which need not survive a crash.
+fn open_copy(path: &Path) -> rusqlite::Result<Connection> {
+    let copy = Connection::open(path)?;
+    copy.execute_batch("PRAGMA synchronous = OFF; PRAGMA journal_mode = OFF")?;
+    Ok(copy)
+}
+
 fn applied_index(connection: &Connection) -> MachineResult<u64> {
     let index: i64 = connection.query_row("SELECT applied FROM raft", [], |row| row.get(0))?;
     Ok(index.try_into()?)
 }
 
-/// Writes all rows in a fixed order, each after those that it refers to.
-pub(crate) fn write_rows(connection: &Connection, out: &mut dyn Write) -> MachineResult<()> {
-    let mut users = connection.prepare("SELECT name FROM users ORDER BY name")?;
-    let users = users.query_map([], |row| Ok(Row::User(row.get(0)?)))?;
+fn page_size(connection: &Connection) -> rusqlite::Result<i64> {
+    connection.query_row("PRAGMA page_size", [], |row| row.get(0))
+}
 
-    let mut notes = connection.prepare("SELECT id, user, text FROM notes ORDER BY id")?;
-    let notes = notes.query_map([], |row| {
-        Ok(Row::Note(row.get(0)?, row.get(1)?, row.get(2)?))
-    })?;
+/// Records the index that the data has reached, and the history to which that index refers.
+fn record(connection: &Connection, context: &Context) -> MachineResult<()> {
+    let mut update = connection.prepare_cached("UPDATE raft SET applied = ?")?;
+    update.execute([i64::try_from(context.index())?])?;
 
-    for row in users.chain(notes) {
-        out.write_all(&serde_json::to_vec(&row?)?)?;
-    }
+    let mut update = connection.prepare_cached("UPDATE raft_history SET history_id = ?")?;
+    update.execute([context.history_id().map(u64::cast_signed)])?;
     Ok(())
+}
+
+/// Writes the whole database at `path` as a file, in the state that `reader` sees.
+fn write_file(reader: Connection, path: &Path, out: &mut dyn Write) -> MachineResult<()> {
+    let scratch = Scratch::next_to(path, OUTGOING);
+    let copy = scratch.create()?;
+
+    // A flush fails once the node no longer needs the snapshot.
+    let copied = open_copy(&copy)
+        .map_err(Into::into)
+        .and_then(|mut copy| copy_pages(&reader, &mut copy, || out.flush()));
+    copied.map_err(mark_full_disk)?;
+    drop(reader);
+
+    io::copy(&mut File::open(copy)?, out)?;
+    Ok(())
+}
+
+/// Gives a full disk the kind of error after which the node postpones a snapshot, and continues.
+fn mark_full_disk(error: Failure) -> Failure {
+    let code = error
+        .downcast_ref()
+        .and_then(rusqlite::Error::sqlite_error_code);
+    if code == Some(ErrorCode::DiskFull) {
+        return io::Error::new(io::ErrorKind::StorageFull, error).into();
+    }
+    error
+}
+
+/// Replaces a database by another one with SQLite's backup, which is one transaction.
+fn copy_pages(
+    from: &Connection,
+    to: &mut Connection,
+    mut check_is_needed: impl FnMut() -> io::Result<()>,
+) -> MachineResult<()> {
+    let backup = Backup::new(from, to)?;
+    loop {
+        match backup.step(1024)? {
+            StepResult::Done => return Ok(()),
+            StepResult::More => check_is_needed()?,
+            _ => return Err("the database is locked; stop the other program that uses it".into()),
+        }
+    }
+}
+
+/// A private folder for a copy of the database. The drop deletes it.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn next_to(database: &Path, name: &str) -> Scratch {
+        Scratch(database.with_file_name(name))
+    }
+
+    /// Creates the folder, and returns the path for the copy.
+    fn create(&self) -> io::Result<PathBuf> {
+        DirBuilder::new().mode(0o700).create(&self.0)?;
+        Ok(self.0.join(FILE))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // The folder may not exist. If it remains, the next `create` fails.
+        let _ = fs::remove_dir_all(&self.0);
+    }
 }
 
 /// Returns the notes of a user, including all that were acknowledged before the call.

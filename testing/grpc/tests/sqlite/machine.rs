@@ -4,16 +4,12 @@ use std::cell::Cell;
 
 use raft_rocks_grpc::node::{MachineTester, StateMachine as _};
 use raft_rocks_grpc::testing::TestCluster;
-use raft_rocks_grpc::{Consistency, ErrorKind, NewMember, Phase};
+use raft_rocks_grpc::{Consistency, ErrorKind, NewMember, Node, Options, Phase};
 use raft_rocks_testkit::scratch;
 use rusqlite::Connection;
 
-use crate::example::{Command, Database, FILE};
-use crate::{add_note, add_user, encode, tables};
-
-fn delete_user(name: &str) -> Vec<u8> {
-    encode(&Command::DeleteUser { name: name.into() })
-}
+use crate::example::{Database, FILE};
+use crate::{add_note, add_user, delete_user, tables};
 
 #[test]
 fn replicas_agree_whatever_their_batches_and_restores() {
@@ -35,10 +31,9 @@ fn replicas_agree_whatever_their_batches_and_restores() {
         Database::open(&root.path().join(count.get().to_string())).unwrap()
     };
 
-    MachineTester::check(new_database, &commands, |database, context| {
-        let mut rows = Vec::new();
-        database.snapshot(&mut rows, context)?;
-        Ok(String::from_utf8(rows)?)
+    // Each run of the check ends before the next one begins.
+    MachineTester::check(new_database, &commands, |_, _| {
+        Ok(tables(&root.path().join(count.get().to_string())))
     })
     .unwrap();
 }
@@ -171,4 +166,49 @@ async fn node_with_an_existing_database_changes_neither_it_nor_the_cluster() {
         assert_eq!(cluster.node(1).status().members.len(), 1);
         assert_eq!(tables(&dir), before);
     }
+}
+
+/// The other cluster has fewer commands, so the index of its database lies within the log.
+#[tokio::test]
+async fn node_refuses_the_database_of_another_cluster_and_takes_that_of_a_member() {
+    let mut cluster = new_cluster().formed().await;
+    let mut other = new_cluster().formed().await;
+    other
+        .node(1)
+        .propose(add_user("bob"))
+        .await
+        .unwrap()
+        .unwrap();
+    other.kill(1).await;
+    for _ in 0..20 {
+        cluster.node(1).propose(add_user("ada")).await.unwrap().ok();
+    }
+    until_applied(&cluster, 3).await;
+    cluster.kill(1).await;
+    cluster.kill(3).await;
+
+    let dir = cluster.dir(3);
+    std::fs::copy(other.dir(1).join(FILE), dir.join(FILE)).unwrap();
+    let options = Options::new(cluster.address(3)).number(3);
+    let start = Node::start(&dir, Database::open(&dir).unwrap(), options);
+    let error = start.await.map(drop).unwrap_err();
+
+    assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
+    assert!(
+        error.to_string().contains("belongs to another cluster"),
+        "{error}"
+    );
+    assert_eq!(tables(&dir), r#"{"User":"bob"}"#);
+
+    std::fs::copy(cluster.dir(1).join(FILE), dir.join(FILE)).unwrap();
+    cluster.start(3).await;
+    until_applied(&cluster, 3).await;
+    assert_eq!(tables(&dir), r#"{"User":"ada"}"#);
+}
+
+async fn until_applied(cluster: &TestCluster<Database>, number: u64) {
+    let query = cluster
+        .node(number)
+        .query(Consistency::Linearizable, |_, _| ());
+    query.await.unwrap();
 }

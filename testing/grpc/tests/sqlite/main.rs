@@ -9,15 +9,22 @@ mod batches;
 #[path = "../../../../crates/grpc/examples/sqlite.rs"]
 #[allow(dead_code, reason = "the program is tested as a process")]
 mod example;
+mod files;
 mod machine;
+mod nodes;
+mod own_schema;
+#[cfg(target_os = "linux")]
+mod power_cuts;
 mod processes;
 
 use std::path::Path;
 
-use example::{Command, FILE, open_reader, write_rows};
+use example::{Command, FILE, open_reader};
 
 #[cfg(target_os = "linux")]
 raft_rocks_testkit::slow_syncs!();
+#[cfg(target_os = "linux")]
+raft_rocks_testkit::private_mounts!();
 
 fn encode(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).unwrap()
@@ -34,10 +41,19 @@ fn add_note(user: &str, text: &str) -> Vec<u8> {
     })
 }
 
-/// Returns all rows of the database in `dir`, as another connection sees them.
+fn delete_user(name: &str) -> Vec<u8> {
+    encode(&Command::DeleteUser { name: name.into() })
+}
+
+/// Returns the users and notes of the database in `dir`, as another connection sees them. The text
+/// is a snapshot in the format of earlier versions.
 fn tables(dir: &Path) -> String {
+    let query = "
+        SELECT json_object('User', name), 0, name FROM users UNION ALL
+        SELECT json_object('Note', json_array(id, user, text)), 1, id FROM notes ORDER BY 2, 3";
+
     let reader = open_reader(&dir.join(FILE)).unwrap();
-    let mut rows = Vec::new();
-    write_rows(&reader, &mut rows).unwrap();
-    String::from_utf8(rows).unwrap()
+    let mut rows = reader.prepare(query).unwrap();
+    let rows = rows.query_map([], |row| row.get::<_, String>(0)).unwrap();
+    rows.map(Result::unwrap).collect()
 }
