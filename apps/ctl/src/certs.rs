@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::{Authority, Pem};
 use serde_json::json;
@@ -47,9 +47,21 @@ fn read_authority(args: &CertsArgs, files: &PemFiles) -> Result<Authority> {
         anyhow!("{error:#}; restore the authority's files, or create one in another --dir")
     })?;
 
-    Authority::from_pem(&args.cluster, pem)
+    let dir = args.dir.display();
+    let authority = Authority::from_pem(&args.cluster, pem)
         .map_err(local_error)
-        .with_context(|| format!("cannot use the authority in {}", args.dir.display()))
+        .with_context(|| format!("cannot use the authority in {dir}"))?;
+
+    if let Some(original) = authority.original_cluster()
+        && original != args.cluster
+    {
+        bail!(
+            "the authority in {dir} belongs to cluster {original}, whose nodes would refuse a \
+             certificate of cluster {}; give --cluster {original}, or another --dir",
+            args.cluster
+        );
+    }
+    Ok(authority)
 }
 
 fn create_authority(args: &CertsArgs, files: &PemFiles) -> Result<Authority> {

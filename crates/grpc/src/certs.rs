@@ -7,10 +7,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::error::{Error, Result};
 use crate::net::pem::{self, Role};
 use crate::net::tls::{Party, Tls, client_name, member_name, node_name};
+
+/// The common name of an authority from [`Authority::new`] is this text and its cluster.
+const NAME_PREFIX: &str = "raft-rocks cluster ";
 
 /// A certificate and its private key, in PEM.
 #[derive(Clone)]
@@ -34,6 +38,9 @@ impl fmt::Debug for Pem {
 pub struct Authority {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
+    /// The certificate of the issuer, in DER.
+    #[cfg(feature = "internal")]
+    certificate: Vec<u8>,
     pem: Pem,
 }
 
@@ -57,7 +64,7 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new()).map_err(failure)?;
         params
             .distinguished_name
-            .push(DnType::CommonName, format!("raft-rocks cluster {cluster}"));
+            .push(DnType::CommonName, format!("{NAME_PREFIX}{cluster}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
 
@@ -69,7 +76,7 @@ impl Authority {
         Authority::from_pem(cluster, pem)
     }
 
-    /// Loads an authority.
+    /// Loads an authority. Its certificate may be any one of a bundle.
     ///
     /// # Errors
     /// The name is invalid, or `pem` does not contain a certificate and its key.
@@ -77,11 +84,21 @@ impl Authority {
         check_name(cluster)?;
 
         let key = KeyPair::try_from(&pem::private_key(&pem.key)?).map_err(failure)?;
-        let (certificate, _) = pem::certificates(Role::Authority, &pem.certificate)?;
+        let (first, further) = pem::certificates(Role::Authority, &pem.certificate)?;
+        let mut bundle = [first].into_iter().chain(further);
+        let Some(certificate) = bundle.find(|certificate| has_key(certificate, &key)) else {
+            return Err(Error::invalid(
+                "the private key does not belong to the authority's certificate, so nodes would \
+                 refuse all that it signs; give the key that was created with this certificate",
+            ));
+        };
+
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(failure)?;
         Ok(Authority {
             cluster: cluster.to_owned(),
             issuer,
+            #[cfg(feature = "internal")]
+            certificate: certificate.to_vec(),
             pem,
         })
     }
@@ -91,10 +108,22 @@ impl Authority {
         &self.pem
     }
 
+    /// Returns the cluster for which [`new`](Self::new) has created this authority, or `None` for
+    /// an authority of another origin.
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn original_cluster(&self) -> Option<String> {
+        let (_, certificate) = X509Certificate::from_der(&self.certificate).ok()?;
+        let name = certificate.subject().iter_common_name().next()?;
+        let cluster = name.as_str().ok()?.strip_prefix(NAME_PREFIX)?;
+        Some(cluster.to_owned())
+    }
+
     /// Issues a certificate to a node or a client.
     ///
     /// # Errors
-    /// Key generation failed.
+    /// Key generation failed, or nodes would refuse the certificate, for instance because the
+    /// authority may not sign these names.
     pub fn issue(&self, party: Party) -> Result<Pem> {
         let names = match party {
             Party::Node(number) => {
@@ -107,7 +136,14 @@ impl Authority {
             usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
 
-        self.sign(names, usages)
+        let pem = self.sign(names, usages)?;
+        Tls::from_pem(&self.pem.certificate, &pem.certificate, &pem.key)
+            .and_then(|tls| tls.check_own_certificate())
+            // For instance, rcgen cannot copy the name of an authority that repeats an attribute.
+            .map_err(|error| {
+                error.with_advice("if another program has created the authority, sign with that")
+            })?;
+        Ok(pem)
     }
 
     /// Issues a certificate and loads it, for a cluster within one process.
@@ -148,6 +184,13 @@ impl Authority {
             key: key.serialize_pem(),
         })
     }
+}
+
+/// Returns whether a certificate in DER has the public half of `key`.
+fn has_key(certificate: &[u8], key: &KeyPair) -> bool {
+    X509Certificate::from_der(certificate).is_ok_and(|(_, certificate)| {
+        *certificate.public_key().subject_public_key.data == *key.public_key_raw()
+    })
 }
 
 fn failure(error: rcgen::Error) -> Error {

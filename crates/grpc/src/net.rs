@@ -1,5 +1,6 @@
 //! Connections, certificates and streams. These modules move bytes, and know no rule of Raft.
 
+mod acceptance;
 pub(crate) mod address;
 pub(crate) mod budget;
 pub(crate) mod connector;

@@ -124,6 +124,27 @@ fn certs_refuses_incomplete_authority() {
 }
 
 #[test]
+fn certs_refuses_the_key_of_another_authority_and_the_name_of_another_cluster() {
+    let [dir, other] = [scratch().unwrap(), scratch().unwrap()];
+    assert_success(&certs(dir.path(), &["--node", "1"]));
+    assert_success(&certs(other.path(), &["--node", "1"]));
+    let assert_refused = |cluster, cause| {
+        let before = contents(dir.path());
+        let path = dir.path().to_str().unwrap();
+        let output = ctl_once(["certs", "--cluster", cluster, "--dir", path, "--node", "2"]);
+
+        assert_eq!(output.code, FAILED, "{output}");
+        assert_eq!(contents(dir.path()), before);
+        assert!(output.stderr.contains(cause), "{output}");
+    };
+
+    assert_refused("bleu", "give --cluster blue");
+
+    fs::copy(other.path().join("ca.key"), dir.path().join("ca.key")).unwrap();
+    assert_refused("blue", "does not belong");
+}
+
+#[test]
 fn certs_creates_nothing_after_usage_error() {
     let root = scratch().unwrap();
     let dir = root.path().join("certs");

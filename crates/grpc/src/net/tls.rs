@@ -6,6 +6,7 @@
 //!    the certificate of another node.
 //! 3. The certificate alone decides the number of a sender.
 //! 4. A renewal changes neither the cluster nor the party.
+//! 5. A node's certificate is not loaded if peers would refuse it at all times.
 
 use std::fmt;
 use std::io;
@@ -20,10 +21,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{self, RootCertStore, ServerConfig, version};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::acceptance::Acceptance;
 use super::incoming::{BoundedIncoming, TlsIncoming};
 use super::pem::{self, Role};
 #[cfg(doc)]
@@ -91,9 +93,7 @@ struct Credentials {
     server: Arc<ServerConfig>,
     /// For the port of an application, which also admits callers without one.
     open_server: Arc<ServerConfig>,
-    verifier: Arc<dyn ClientCertVerifier>,
-    /// Whether the authority accepted the certificate when it was read.
-    verified: Result<(), String>,
+    acceptance: Arc<Acceptance>,
     /// The time in which the certificate and its intermediates are all valid. rustls ignores the
     /// validity of the authority.
     validity: Range<SystemTime>,
@@ -129,24 +129,32 @@ impl Tls {
     /// Loads the certificates and the key like [`read`](Tls::read), but from PEM texts.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate
-    /// names no [`Party`]. The error names the text and the cause, and quotes none of its bytes.
+    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, the certificate names
+    /// no [`Party`], or nodes would refuse it for its names, its usages or, if it is a node's, its
+    /// issuer. The time of its validity does not matter here. The error names the text and the
+    /// cause, and quotes no bytes of a key.
     pub fn from_pem(authority: &str, certificate: &str, key: &str) -> Result<Self> {
         let parsed = Parsed::new(authority, certificate, key)?;
-        let pem = [authority, certificate, key].map(str::to_owned);
-        let credentials = load_credentials(&parsed, pem).map_err(|cause| {
-            Error::invalid(format!(
-                "cannot use the certificates: {cause}; give PEM files with a matching certificate \
-                 and key"
-            ))
-        })?;
-
         let (cluster, party) = party_in_certificate(&parsed.leaf).map_err(|cause| {
             Error::invalid(format!(
                 "the certificate names no node or client of a raft-rocks cluster ({cause}); give it \
                  a DNS name such as node-1.CLUSTER.{DOMAIN}"
             ))
         })?;
+
+        let server_names = match party {
+            Party::Node(number) => vec![node_name(&cluster, number), member_name(&cluster)],
+            Party::Client => Vec::new(),
+        };
+        let pem = [authority, certificate, key].map(str::to_owned);
+        let credentials = load_credentials(parsed, server_names, pem).map_err(|cause| {
+            Error::invalid(format!(
+                "cannot use the certificates: {cause}; give PEM files with a matching certificate \
+                 and key"
+            ))
+        })?;
+
+        credentials.acceptance.check_usable(&credentials.validity)?;
         Ok(Tls {
             credentials: Arc::new(Mutex::new(credentials)),
             files: None,
@@ -159,8 +167,8 @@ impl Tls {
     /// changed.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, has expired, or is not
-    /// signed by its authority. The old certificates stay in use.
+    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, is not valid now, or
+    /// is not signed by its authority. The old certificates stay in use.
     pub fn renew(&self, new: &Tls) -> Result<bool> {
         if new.cluster != self.cluster || new.party != self.party {
             return Err(Error::invalid(
@@ -174,13 +182,7 @@ impl Tls {
             return Ok(false);
         }
 
-        if let Err(cause) = &new.verified {
-            return Err(Error::invalid(format!(
-                "other nodes would refuse the new certificate: {cause}; check its validity and its \
-                 authority"
-            )));
-        }
-
+        new.acceptance.check_now()?;
         *credentials = new;
         Ok(true)
     }
@@ -210,11 +212,10 @@ impl Tls {
         reloading.await.unwrap_or(Ok(false))
     }
 
-    /// Fails unless the authority accepts this party's own certificate now.
+    /// Fails unless other nodes accept this party's own certificate now.
     pub(crate) fn check_own_certificate(&self) -> Result<()> {
-        let [_, certificate, _] = self.credentials.lock().pem.clone();
-        let (leaf, intermediates) = pem::certificates(Role::Certificate, &certificate)?;
-        self.verify(&leaf, &intermediates)
+        let acceptance = Arc::clone(&self.credentials.lock().acceptance);
+        acceptance.check_now()
     }
 
     /// Returns the time in which other nodes accept the current certificate.
@@ -280,7 +281,7 @@ impl Tls {
         leaf: &CertificateDer,
         intermediates: &[CertificateDer],
     ) -> Result<()> {
-        let verifier = Arc::clone(&self.credentials.lock().verifier);
+        let verifier = Arc::clone(&self.credentials.lock().acceptance.client_verifier);
         match verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
             Ok(_) => Ok(()),
             Err(error) => Err(Error::denied(error.to_string())),
@@ -348,10 +349,10 @@ fn common_validity(
     Ok(time(start)..time(end))
 }
 
-/// Builds the configuration of a server and its verifier. If the authority does not accept the
-/// certificate, that failure is only recorded in `verified`.
+/// Builds the configurations of a server, and the verifiers. Peers call it by `server_names`.
 fn load_credentials(
-    parsed: &Parsed,
+    parsed: Parsed,
+    server_names: Vec<String>,
     pem: [String; 3],
 ) -> Result<Credentials, Box<dyn std::error::Error>> {
     let mut roots = RootCertStore::empty();
@@ -364,14 +365,13 @@ fn load_credentials(
         reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
     )]
     let provider = Arc::new(ring::default_provider());
+    let roots = Arc::new(roots);
     let verifiers =
-        WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let verifier = verifiers.clone().build()?;
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+    let client_verifier = verifiers.clone().build()?;
     let open_verifier = verifiers.allow_unauthenticated().build()?;
-
-    // Verify our own certificate as other nodes would. Only a renewal requires success.
-    let verified =
-        verifier.verify_client_cert(&parsed.leaf, &parsed.intermediates, UnixTime::now());
+    let server_verifier =
+        WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
 
     let mut chain = vec![parsed.leaf.clone()];
     chain.extend_from_slice(&parsed.intermediates);
@@ -386,12 +386,18 @@ fn load_credentials(
         Ok(Arc::new(config))
     };
 
+    let server_names = server_names.into_iter().map(ServerName::try_from);
     Ok(Credentials {
         pem,
-        server: server_with(Arc::clone(&verifier))?,
+        server: server_with(Arc::clone(&client_verifier))?,
         open_server: server_with(open_verifier)?,
-        verifier,
-        verified: verified.map(drop).map_err(|e| e.to_string()),
+        acceptance: Arc::new(Acceptance {
+            leaf: parsed.leaf,
+            intermediates: parsed.intermediates,
+            server_names: server_names.collect::<Result<_, _>>()?,
+            client_verifier,
+            server_verifier,
+        }),
         validity,
     })
 }

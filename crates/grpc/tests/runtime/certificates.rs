@@ -1,5 +1,7 @@
 //! Wrong and renewed certificates, at a node's own port and in the server of an application.
 
+mod acceptance;
+
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -93,7 +95,10 @@ async fn certificate_of_another_authority_or_cluster_is_refused() {
     assert_fails(result, ErrorKind::PermissionDenied, "one authority");
 
     // The client may see only a closed connection, so the error varies.
-    for tls in [Some(issue(&impostor, Party::Node(2), &[blue])), None] {
+    for tls in [
+        Some(issue(&impostor, Party::Node(2), &[blue, &impostor])),
+        None,
+    ] {
         until("an error with advice", async || {
             let error = AdminClient::connect(address, tls.as_ref())
                 .await
@@ -121,7 +126,7 @@ async fn joiner_without_a_certificate_of_the_authority_stays_out_and_is_logged()
     let lines = OwnLines::record();
     let blue = cluster.authority().unwrap();
     let impostor = Authority::new("blue").unwrap();
-    let forged = issue(&impostor, Party::Node(2), &[blue]);
+    let forged = issue(&impostor, Party::Node(2), &[blue, &impostor]);
 
     let joiner = cluster.start_with(2, cluster.options(2).tls(forged)).await;
 
@@ -195,7 +200,8 @@ async fn renewal_applies_to_new_connections_unless_it_is_invalid() {
     assert!(!tls.renew(&tls).unwrap());
     let of_another_node = tls.renew(&issue(old, Party::Node(2), &[old]));
     assert_fails(of_another_node, ErrorKind::InvalidInput, "another node");
-    let unsigned = tls.renew(&issue(&new, Party::Node(1), &[old]));
+    let client = issue(old, Party::Client, &[old]);
+    let unsigned = client.renew(&issue(&new, Party::Client, &[old]));
     assert_fails(unsigned, ErrorKind::InvalidInput, "would refuse");
     let earlier = connect(&cluster, 1).await;
 
