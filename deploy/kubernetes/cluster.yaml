@@ -15,15 +15,37 @@ spec:
   ports:
     - { name: peer, port: 7482 }
 ---
-# Leads the clients to the ready nodes. They are not authenticated, so restrict this port's network.
+# Leads the clients to the ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
   name: db-clients
 spec:
   selector: { app: db }
+  ipFamilyPolicy: PreferDualStack
   ports:
     - { name: redis, port: 7481 }
+---
+# Clients are not authenticated, and can change the data and the members. The probes need no rule,
+# because a pod's own machine always reaches it. The network plugin has to enforce policies.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: db
+spec:
+  podSelector:
+    matchLabels: { app: db }
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: { matchLabels: { app: db } }
+      ports: [{ port: 7482 }]
+    - from:
+        - podSelector: { matchLabels: { db-client: "true" } }
+        # In another namespace, both the pod and its namespace need the label.
+        - podSelector: { matchLabels: { db-client: "true" } }
+          namespaceSelector: { matchLabels: { db-client: "true" } }
+      ports: [{ port: 7481 }, { port: 7482 }, { port: 7483 }]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -62,7 +84,10 @@ spec:
             - sh
             - -c
             - |
-              [ "$HOLD" = "$RAFT_ROCKS_NUMBER" ] || exec raft-rocks-server
+              # [::] serves both IP families, but a kernel without IPv6 cannot bind it.
+              [ -e /proc/net/if_inet6 ] ||
+                set -- --listen 0.0.0.0:7481 --peer-listen 0.0.0.0:7482 --http-listen 0.0.0.0:7483
+              [ "$HOLD" = "$RAFT_ROCKS_NUMBER" ] || exec raft-rocks-server "$@"
               trap exit TERM
               while sleep 1; do :; done
           env:
@@ -73,9 +98,9 @@ spec:
             - { name: RAFT_ROCKS_ADVERTISE, value: "db-$(RAFT_ROCKS_NUMBER).db:7482" }
             - { name: RAFT_ROCKS_CLIENT_ADVERTISE, value: "db-$(RAFT_ROCKS_NUMBER).db:7481" }
             - { name: RAFT_ROCKS_HTTP_ADVERTISE, value: "db-$(RAFT_ROCKS_NUMBER).db:7483" }
-            - { name: RAFT_ROCKS_LISTEN, value: "0.0.0.0:7481" }
-            - { name: RAFT_ROCKS_PEER_LISTEN, value: "0.0.0.0:7482" }
-            - { name: RAFT_ROCKS_HTTP_LISTEN, value: "0.0.0.0:7483" }
+            - { name: RAFT_ROCKS_LISTEN, value: "[::]:7481" }
+            - { name: RAFT_ROCKS_PEER_LISTEN, value: "[::]:7482" }
+            - { name: RAFT_ROCKS_HTTP_LISTEN, value: "[::]:7483" }
             - { name: RAFT_ROCKS_INSECURE_CLIENTS, value: "true" }
             # A folder of the volume, so that it can be moved aside.
             - { name: RAFT_ROCKS_DIR, value: /mnt/data/store }

@@ -6,6 +6,8 @@ metadata:
   name: db-init
 spec:
   template:
+    metadata:
+      labels: { db-client: "true" }
     spec:
       restartPolicy: OnFailure
       securityContext: { runAsNonRoot: true, runAsUser: 7482, runAsGroup: 7482, fsGroup: 7482 }

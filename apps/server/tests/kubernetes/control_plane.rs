@@ -1,5 +1,6 @@
 //! The real programs of Kubernetes, in a network without any other machine.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -20,8 +21,8 @@ const CONTROLLERS: &str =
 const SETUP: &str = r#"
     [ "$(ip -o link | wc -l)" = 1 ] || { echo "run make kubernetes"; exit 1; }
     ip link set lo up
-    ip link add pods type bridge
-    ip address add 10.0.0.1/16 dev pods
+    ip link add pods address 02:00:00:00:00:01 type bridge
+    ip address add $MACHINE_ADDRESS dev pods
     ip link set pods up
     mkdir -p /run/netns bin logs running volumes secrets
     mount -t tmpfs tmpfs /run/netns
@@ -42,6 +43,42 @@ const SETUP: &str = r#"
     kubectl config use-context test
 "#;
 
+/// The only IP family of the pods and the Services.
+#[derive(Clone, Copy)]
+pub enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    /// Returns the IP address of a host in the network of the pods. The machine is host 1.
+    pub fn ip(self, host: usize) -> String {
+        match self {
+            Family::V4 => format!("10.0.0.{host}"),
+            Family::V6 => format!("fd00::{host}"),
+        }
+    }
+
+    /// Returns the arguments of `ip address add` for a host.
+    pub fn interface_address(self, host: usize) -> String {
+        match self {
+            Family::V4 => format!("{}/16", self.ip(host)),
+            Family::V6 => format!("{}/64 nodad", self.ip(host)),
+        }
+    }
+
+    fn service_range(self) -> &'static str {
+        match self {
+            Family::V4 => "10.1.0.0/24",
+            Family::V6 => "fd01::/120",
+        }
+    }
+}
+
+pub fn socket(ip: &str, port: u16) -> SocketAddr {
+    SocketAddr::new(ip.parse().unwrap(), port)
+}
+
 /// An API server with its etcd and its controllers.
 pub struct ControlPlane {
     pub dir: PathBuf,
@@ -49,22 +86,25 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub fn start(dir: &Path) -> Self {
+    pub fn start(dir: &Path, family: Family) -> Self {
         let mut plane = ControlPlane {
             dir: dir.to_owned(),
             processes: Vec::new(),
         };
-        plane.run(SETUP);
+        let address = family.interface_address(1);
+        plane.run(&format!("MACHINE_ADDRESS='{address}'{SETUP}"));
 
         plane.spawn("etcd", "--data-dir etcd --unsafe-no-fsync");
-        plane.spawn(
-            "kube-apiserver",
+        let flags = format!(
             "--etcd-servers http://127.0.0.1:2379 --cert-dir api --token-auth-file tokens \
-             --bind-address 127.0.0.1 --advertise-address 10.0.0.1 --endpoint-reconciler-type none \
-             --service-cluster-ip-range 10.1.0.0/24 --service-account-issuer test \
+             --bind-address 127.0.0.1 --advertise-address {} --endpoint-reconciler-type none \
+             --service-cluster-ip-range {} --service-account-issuer test \
              --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
              --disable-admission-plugins ServiceAccount",
+            family.ip(1),
+            family.service_range()
         );
+        plane.spawn("kube-apiserver", &flags);
         plane.spawn("kubectl", "proxy");
         until_blocking("the API server", || get("/api/v1/namespaces/default"));
 

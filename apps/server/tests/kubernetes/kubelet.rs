@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 use raft_rocks_server::testing::{Process, Signal, command, exchange};
 use serde_json::{Value, json};
 
-use crate::control_plane::{CORE, endpoints, get, image, items, list, pause, request, text};
+use crate::control_plane::{
+    CORE, Family, endpoints, get, image, items, list, pause, request, socket, text,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two starts of a container that exits.
@@ -27,14 +29,14 @@ const FAILURES_MAX: u32 = 3;
 pub const DOWN: &str = "machine-is-down";
 
 /// Runs all pods until `stop` is set.
-pub fn run(dir: &Path, stop: &AtomicBool) {
+pub fn run(dir: &Path, family: Family, stop: &AtomicBool) {
     let mut seen_ids = BTreeSet::new();
 
     thread::scope(|scope| {
         while !stop.load(Ordering::Relaxed) {
             for object in list(&format!("{CORE}/pods")) {
                 if seen_ids.insert(text(&object["metadata"]["uid"]).to_owned()) {
-                    let pod = Pod::new(dir, object, seen_ids.len() + 1);
+                    let pod = Pod::new(dir, object, family, seen_ids.len() + 1);
                     scope.spawn(move || pod.run(stop));
                 }
             }
@@ -84,15 +86,17 @@ struct Pod<'a> {
     /// The name of its network namespace, and of its end of the bridge.
     network: String,
     ip: String,
+    interface_address: String,
 }
 
 impl<'a> Pod<'a> {
-    fn new(dir: &'a Path, object: Value, serial_number: usize) -> Self {
+    fn new(dir: &'a Path, object: Value, family: Family, serial_number: usize) -> Self {
         Pod {
             dir,
             name: text(&object["metadata"]["name"]).to_owned(),
             network: format!("pod{serial_number}"),
-            ip: format!("10.0.0.{serial_number}"),
+            ip: family.ip(serial_number),
+            interface_address: family.interface_address(serial_number),
             object,
         }
     }
@@ -111,11 +115,15 @@ impl<'a> Pod<'a> {
         let binding = json!({ "metadata": { "name": self.name }, "target": { "name": "machine" } });
         request("POST", &format!("{}/binding", self.path()), &binding);
 
-        let Pod { network, ip, .. } = self;
+        let Pod {
+            network,
+            interface_address,
+            ..
+        } = self;
         shell(&format!(
             "ip netns add {network}
              ip link add {network} master pods up type veth peer name eth0 netns {network}
-             ip -n {network} address add {ip}/16 dev eth0
+             ip -n {network} address add {interface_address} dev eth0
              ip -n {network} link set eth0 up
              ip -n {network} link set lo up"
         ));
@@ -320,7 +328,8 @@ impl<'a> Container<'a> {
         }
         self.next_probe += Duration::from_secs(probe["periodSeconds"].as_u64().unwrap());
 
-        let address = format!("{}:{}", self.pod.ip, probe["httpGet"]["port"]);
+        let port = serde_json::from_value(probe["httpGet"]["port"].clone()).unwrap();
+        let address = socket(&self.pod.ip, port).to_string();
         let request = format!("GET {} HTTP/1.0\r\n\r\n", text(&probe["httpGet"]["path"]));
         match exchange(&address, request.as_bytes()) {
             Some(response) if response.starts_with("HTTP/1.0 200") => self.failed_probes = 0,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use raft_rocks_server::testing::exchange;
 use raft_rocks_testkit::until_work_ends;
 
-use crate::control_plane::{endpoints, pause};
+use crate::control_plane::{endpoints, pause, socket};
 
 pub const WRITERS: usize = 4;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,7 +41,7 @@ impl Load {
     }
 
     fn write_to(&self, ip: &str, stop: &AtomicBool) -> std::io::Result<()> {
-        let address = format!("{ip}:7481").parse().unwrap();
+        let address = socket(ip, 7481);
         let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut replies = BufReader::new(stream.try_clone()?).lines();
@@ -108,7 +108,7 @@ impl Load {
 /// Returns all keys, by a linearizable read.
 pub fn keys_at(ip: &str) -> BTreeSet<String> {
     until_work_ends("a read", || {
-        let reply = exchange(&format!("{ip}:7481"), b"KEYS *\r\nQUIT\r\n")?;
+        let reply = exchange(&socket(ip, 7481).to_string(), b"KEYS *\r\nQUIT\r\n")?;
         let is_list = reply.starts_with('*');
         is_list.then(|| BTreeSet::from_iter(reply.lines().map(String::from)))
     })

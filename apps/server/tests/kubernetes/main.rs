@@ -12,24 +12,27 @@
 mod control_plane;
 mod kubelet;
 mod load;
+mod policy;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Instant;
+use std::{env, thread};
 
 use raft_rocks_testkit::until_work_ends;
 use serde_json::Value;
 
-use control_plane::{CORE, ControlPlane, endpoints, items, list, text};
+use control_plane::{CORE, ControlPlane, Family, endpoints, items, list, text};
 use load::{Load, WRITERS, keys_at};
 
 const SET: &str = "kubectl set env statefulset/db";
 
 type Step = fn(&Operator);
 
-const STEPS: [(&str, Step); 13] = [
+const STEPS: [(&str, Step); 14] = [
     ("first start", Operator::first_start),
+    ("selectors of the policy", Operator::check_policy),
     ("repeated job", Operator::repeat_job),
     ("update", Operator::update),
     (
@@ -47,24 +50,54 @@ const STEPS: [(&str, Step); 13] = [
     ("restore of a backup", Operator::restore),
 ];
 
+/// These steps make all kinds of connections, between pods whose addresses change.
+const IPV6_STEPS: [(&str, Step); 3] = [
+    ("first start with IPv6", Operator::first_start),
+    ("update", Operator::update),
+    ("lost volume", Operator::lose_volume),
+];
+
+/// The variable that gives a process of the test its IP family.
+const FAMILY_VARIABLE: &str = "KUBERNETES_IP_FAMILY";
+
+/// Each family needs new namespaces, so the test starts itself once for each.
 #[test]
 #[ignore = "make kubernetes runs it"]
 fn runbook_loses_no_acknowledged_write() {
+    match env::var(FAMILY_VARIABLE).as_deref() {
+        Ok("4") => run(Family::V4, &STEPS),
+        Ok("6") => run(Family::V6, &IPV6_STEPS),
+        _ => {
+            for family in ["4", "6"] {
+                let status = Command::new("unshare")
+                    .args(["--net", "--mount"])
+                    .arg(env::current_exe().unwrap())
+                    .args(["--ignored", "--nocapture"])
+                    .env(FAMILY_VARIABLE, family)
+                    .status();
+                assert!(status.unwrap().success(), "IPv{family}");
+            }
+        }
+    }
+}
+
+/// Takes the steps under load.
+fn run(family: Family, steps: &[(&str, Step)]) {
     let dir = tempfile::tempdir().unwrap();
     let operator = Operator {
-        plane: ControlPlane::start(dir.path()),
+        plane: ControlPlane::start(dir.path(), family),
         load: Load::default(),
     };
     let stop = &AtomicBool::new(false);
 
     thread::scope(|scope| {
-        scope.spawn(|| kubelet::run(dir.path(), stop));
+        scope.spawn(|| kubelet::run(dir.path(), family, stop));
         for writer in 0..WRITERS {
             let load = &operator.load;
             scope.spawn(move || load.write(writer, stop));
         }
 
-        let result = catch_unwind(AssertUnwindSafe(|| operator.run_steps()));
+        let result = catch_unwind(AssertUnwindSafe(|| operator.run_steps(steps)));
         if result.is_err() {
             eprintln!("{}", operator.plane.run("tail -n 15 logs/db-*"));
         }
@@ -79,11 +112,11 @@ struct Operator {
 }
 
 impl Operator {
-    fn run_steps(&self) {
+    fn run_steps(&self, steps: &[(&str, Step)]) {
         println!(
             "\n| step | time, s | longest pause, s | acknowledged keys |\n|---|---:|---:|---:|"
         );
-        for (name, step) in STEPS {
+        for (name, step) in steps {
             let start = Instant::now();
             step(self);
 
@@ -103,6 +136,35 @@ impl Operator {
         );
         assert!(self.run_init_job().contains("has created"));
         self.wait_for_voters(3);
+    }
+
+    /// The further pods never run, because their Secret is missing.
+    fn check_policy(&self) {
+        self.plane.run(
+            r#"pod() { kubectl run "$1" --namespace "$2" --labels "$3" --image none --overrides \
+                 '{"spec":{"containers":[{"name":"c","image":"none","volumeMounts":[{"name":"v","mountPath":"/v"}]}],
+                   "volumes":[{"name":"v","secret":{"secretName":"missing"}}]}}'; }
+             kubectl create namespace labelled
+             kubectl create namespace other
+             kubectl label namespace labelled db-client=true
+             pod client default db-client=true
+             pod stranger default app=web
+             pod remote-client labelled db-client=true
+             pod remote-stranger labelled app=db
+             pod self-appointed other db-client=true"#,
+        );
+        let job = &list(&format!("{CORE}/pods?labelSelector=job-name=db-init"))[0];
+        let clients = ["client", text(&job["metadata"]["name"]), "remote-client"];
+        let members = ["db-1", "db-2", "db-3"];
+
+        assert_eq!(Vec::from_iter(policy::protected_pods()), members);
+        for port in [7481, 7483] {
+            assert_eq!(Vec::from_iter(policy::admitted_pods(port)), clients);
+        }
+
+        let mut peers = [clients, members].concat();
+        peers.sort_unstable();
+        assert_eq!(Vec::from_iter(policy::admitted_pods(7482)), peers);
     }
 
     fn repeat_job(&self) {

@@ -1,5 +1,7 @@
 //! Flags, variables, directories, signals and exit codes.
 
+mod manifest;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{TcpListener, TcpStream};
