@@ -23,13 +23,25 @@
     )
 )]
 
-/// Prints a line to stdout. If the pipe is closed, it returns the error from the calling function,
-/// whereas `println!` would panic.
+/// Prints one line of [printable](printable::printable) text to stdout. If the pipe is closed, it
+/// returns the error from the calling function, whereas `println!` would panic.
 macro_rules! outln {
+    () => {
+        outln!("")
+    };
     ($($arg:tt)*) => {{
         use std::io::Write as _;
-        writeln!(std::io::stdout().lock(), $($arg)*)?
+        let line = $crate::printable::printable(&format!($($arg)*));
+        writeln!(std::io::stdout().lock(), "{line}")?
     }};
+}
+
+/// Prints one line of [printable](printable::printable) text to stderr. It hides the macro of the
+/// standard library, so that no message can bypass it.
+macro_rules! eprintln {
+    ($($arg:tt)*) => {
+        std::eprintln!("{}", $crate::printable::printable(&format!($($arg)*)))
+    };
 }
 
 mod args;
@@ -44,6 +56,7 @@ mod import;
 #[cfg_attr(not(feature = "cluster"), path = "online/absent.rs")]
 mod online;
 mod output;
+mod printable;
 mod repair_plan;
 mod scan;
 mod supply;
@@ -68,7 +81,7 @@ pub fn main() -> ExitCode {
         Err(e) => {
             // clap's own exit code for usage errors, 2, has another meaning here.
             let is_usage_error = e.use_stderr();
-            let _ = e.print();
+            let _ = printable::printable_usage_error(e).print();
             return if is_usage_error {
                 Exit::Failed.into()
             } else {

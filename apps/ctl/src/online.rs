@@ -20,6 +20,7 @@ use crate::args::Common;
 use crate::args::online::{OnlineCommand, Target};
 use crate::exit::Exit;
 use crate::output;
+use crate::printable::printable;
 
 pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
     block_on(async {
@@ -83,7 +84,8 @@ fn print_table(view: &View) -> Result<()> {
     for member in &view.status.members {
         let json = view.member_json(member);
         let cell = |name: &str| match json.get(name) {
-            Some(Value::String(text)) => text.clone(),
+            // The width of a column includes the escapes.
+            Some(Value::String(text)) => printable(text),
             Some(Value::Number(number)) => number.to_string(),
             Some(Value::Bool(true)) => "yes".to_owned(),
             Some(Value::Bool(false)) => "no".to_owned(),

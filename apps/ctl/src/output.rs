@@ -28,7 +28,9 @@ pub fn print(common: &Common, document: &Value) -> Result<()> {
 }
 
 pub fn print_json(document: &Value) -> Result<()> {
-    outln!("{}", serde_json::to_string_pretty(document)?);
+    for line in serde_json::to_string_pretty(document)?.lines() {
+        outln!("{line}");
+    }
     Ok(())
 }
 

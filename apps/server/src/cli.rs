@@ -1,15 +1,17 @@
 //! The program: log, metrics, signals and exit codes.
 
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::instance;
+use crate::printable::printable;
 
 /// The exit code after invalid flags, as in clap. The systemd unit does not restart after it.
 const USAGE_EXIT_CODE: u8 = 2;
@@ -17,9 +19,26 @@ const USAGE_EXIT_CODE: u8 = 2;
 /// The file descriptors that the connections of all three ports and the store's files may need.
 const OPEN_FILES: u64 = 8192;
 
-/// The upper bounds of the buckets of all histograms, in seconds.
-const BUCKETS: [f64; 12] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
+/// The upper bounds of the buckets, by the unit at the end of a histogram's name. A histogram in
+/// another unit becomes a summary, which needs no bounds.
+const BUCKETS: [(&str, &[f64]); 3] = [
+    (
+        "_seconds",
+        &[
+            0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
+            5.0,
+        ],
+    ),
+    (
+        "_bytes",
+        &[
+            256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262144.0, 524288.0, 1048576.0, 4194304.0,
+        ],
+    ),
+    (
+        "_writes",
+        &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0],
+    ),
 ];
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -27,15 +46,11 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 pub fn main() -> ExitCode {
     let config = Config::from_process();
     if let Err(error) = config.check() {
-        eprintln!("error: {error}");
+        print_error(&error);
         return ExitCode::from(USAGE_EXIT_CODE);
     }
 
-    env_logger::Builder::new()
-        .filter_level(config.log_level)
-        .format_timestamp_millis()
-        .init();
-
+    install_logger(config.log_level);
     if let Err(error) = raise_limit_of_files() {
         log::warn!("cannot raise the limit of open files: {error}");
     }
@@ -43,10 +58,26 @@ pub fn main() -> ExitCode {
     match run(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error:#}");
+            print_error(&error);
             ExitCode::FAILURE
         }
     }
+}
+
+fn print_error(error: &anyhow::Error) {
+    eprintln!("error: {}", printable(&format!("{error:#}")));
+}
+
+/// Logs each record as one line, whatever a client or a peer has put into it.
+fn install_logger(level: log::LevelFilter) {
+    env_logger::Builder::new()
+        .filter_level(level)
+        .format(|out, record| {
+            let (time, level, target) = (out.timestamp_millis(), record.level(), record.target());
+            let text = printable(&record.args().to_string());
+            writeln!(out, "[{time} {level:<5} {target}] {text}")
+        })
+        .init();
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
@@ -72,7 +103,10 @@ fn raise_limit_of_files() -> nix::Result<()> {
 
 /// Collects the metrics of the store, the node and the runtime. The server adds none of its own.
 fn install_recorder() -> anyhow::Result<PrometheusHandle> {
-    let builder = PrometheusBuilder::new().set_buckets(&BUCKETS)?;
+    let mut builder = PrometheusBuilder::new();
+    for (unit, bounds) in BUCKETS {
+        builder = builder.set_buckets_for_metric(Matcher::Suffix(unit.to_owned()), bounds)?;
+    }
     let metrics = builder.install_recorder()?;
 
     // Without this, the samples of histograms would pile up while nothing scrapes them.

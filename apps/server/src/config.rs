@@ -1,5 +1,6 @@
 //! The flags, and the runtime's options that follow from them.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +9,9 @@ use anyhow::{Context as _, ensure};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum, value_parser};
 use raft_rocks::{FsyncPolicy, ScrubPolicy, StoreOptions};
 use raft_rocks_grpc::{Options, Tls};
+
+use crate::address::{self, List, is_loopback};
+use crate::printable::printable_usage_error;
 
 /// Outlasts an election. It is below the 5 s after which redis-py sends a command again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -36,11 +40,11 @@ pub struct Config {
     pub dir: PathBuf,
 
     /// Address for Redis clients
-    #[arg(long, value_name = "HOST:PORT", value_parser = address, default_value = "127.0.0.1:7481")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse, default_value = "127.0.0.1:7481")]
     pub listen: String,
 
     /// Address for other nodes and raft-rocks-ctl
-    #[arg(long, value_name = "HOST:PORT", value_parser = address, default_value = "127.0.0.1:7482")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse, default_value = "127.0.0.1:7482")]
     peer_listen: String,
 
     /// Address for the status page, the HTTP API and the metrics, or `off`
@@ -48,25 +52,25 @@ pub struct Config {
     http_listen: String,
 
     /// Address under which other nodes reach this one [default: --peer-listen]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse)]
     advertise: Option<String>,
 
     /// Address under which Redis clients reach this node [default: --listen]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse)]
     pub client_advertise: Option<String>,
 
     /// Address under which HTTP clients reach this node [default: --http-listen]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse)]
     pub http_advertise: Option<String>,
 
-    /// Further host names that HTTP clients may use, separated by commas
-    #[arg(long, value_name = "HOST", value_delimiter = ',')]
-    pub http_host: Vec<String>,
+    /// Further host names that HTTP clients may use, separated by commas or spaces
+    #[arg(long, value_name = "HOST", value_parser = hosts, num_args = 1..)]
+    http_host: Vec<List>,
 
-    /// Peer addresses of all nodes, separated by commas. An empty node joins their cluster, or waits
-    /// for `raft-rocks-ctl init`
-    #[arg(long, value_name = "HOST:PORT", value_parser = seed, value_delimiter = ',')]
-    join: Vec<String>,
+    /// Peer addresses of all nodes, separated by commas or spaces. An empty node joins their
+    /// cluster, or waits for `raft-rocks-ctl init`
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse_seeds, num_args = 1..)]
+    join: Vec<List>,
 
     /// Wait until a member adds this empty node, with RAFTADDPEER or `raft-rocks-ctl add`
     #[arg(long)]
@@ -193,7 +197,10 @@ impl Config {
             flag.env(variable).hide_env(true)
         });
 
-        Config::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+        command
+            .try_get_matches()
+            .and_then(|matches| Config::from_arg_matches(&matches))
+            .unwrap_or_else(|error| printable_usage_error(error).exit())
     }
 
     /// Refuses addresses that would expose the node without the operator's consent, and addresses
@@ -211,7 +218,7 @@ impl Config {
 
         let mut peers = vec![("--peer-listen", self.peer_listen.as_str())];
         peers.push(("--advertise", self.peer_address()));
-        peers.extend(self.join.iter().map(|seed| ("--join", seed.as_str())));
+        peers.extend(self.seeds().map(|seed| ("--join", seed.as_str())));
         for (flag, address) in peers {
             ensure!(
                 self.tls_ca.is_some() || self.insecure || is_loopback(address),
@@ -232,6 +239,14 @@ impl Config {
 
     pub fn http_listen(&self) -> Option<&str> {
         (self.http_listen != OFF).then_some(&self.http_listen)
+    }
+
+    pub fn http_hosts(&self) -> impl Iterator<Item = &String> {
+        self.http_host.iter().flat_map(|list| &list.0)
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = &String> {
+        self.join.iter().flat_map(|list| &list.0)
     }
 
     fn peer_address(&self) -> &str {
@@ -262,7 +277,7 @@ impl Config {
     pub fn node_options(&self, tls: Option<Tls>) -> Options {
         let mut options = Options::new(self.peer_address())
             .listen_on(&self.peer_listen)
-            .seeds(&self.join)
+            .seeds(self.seeds())
             .tick(Duration::from_millis(self.tick_ms))
             .timeout(REQUEST_TIMEOUT)
             .store(self.store_options())
@@ -306,28 +321,15 @@ impl Config {
     }
 }
 
-fn address(text: &str) -> Result<String, String> {
-    match text.rsplit_once(':') {
-        Some((host, port))
-            if !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok() =>
-        {
-            Ok(text.to_owned())
-        }
-        _ => Err("give HOST:PORT".to_owned()),
-    }
-}
-
 fn address_or_off(text: &str) -> Result<String, String> {
-    if text == OFF {
+    if text.trim() == OFF {
         return Ok(OFF.to_owned());
     }
-    address(text)
+    address::parse(text)
 }
 
-fn seed(text: &str) -> Result<String, String> {
-    address(text.trim()).map_err(|advice| {
-        format!("{advice} with the peer port of a node (its --peer-listen), such as 127.0.0.1:7482")
-    })
+fn hosts(text: &str) -> Result<List, Infallible> {
+    Ok(address::split(text))
 }
 
 fn survivor(text: &str) -> Result<String, &'static str> {
@@ -340,12 +342,6 @@ fn survivor(text: &str) -> Result<String, &'static str> {
 fn log_level(text: &str) -> Result<log::LevelFilter, &'static str> {
     text.parse()
         .map_err(|_| "give error, warn, info, debug or trace")
-}
-
-/// Resolves no name, because its address could change after the check.
-fn is_loopback(address: &str) -> bool {
-    let socket = address.parse::<SocketAddr>();
-    address.starts_with("localhost:") || socket.is_ok_and(|socket| socket.ip().is_loopback())
 }
 
 fn check_is_reachable(flag: &str, address: &str) -> anyhow::Result<()> {
@@ -401,6 +397,30 @@ mod tests {
         ] {
             assert!(!parse(flags).starts_alone(), "{flags}");
         }
+    }
+
+    #[test]
+    fn lists_take_commas_semicolons_and_white_space() {
+        for values in [
+            &["localhost:1,[::1]:2"][..],
+            &["localhost:1 [::1]:2"],
+            &["localhost:1;[::1]:2"],
+            &[" localhost:1,\n\t[::1]:2,\n"],
+            &["localhost:1", "[::1]:2"],
+        ] {
+            let flags = [&["server", "--join"], values, &["--http-host"], values];
+            let config = Config::parse_from(flags.concat());
+
+            config.check().unwrap();
+            assert_eq!(Vec::from_iter(config.seeds()), ["localhost:1", "[::1]:2"]);
+            assert!(config.http_hosts().eq(config.seeds()));
+        }
+    }
+
+    #[test]
+    fn address_loses_the_line_break_at_its_end() {
+        let config = Config::parse_from(["server", "--advertise", "db-1.db:7482\n"]);
+        assert_eq!(config.peer_address(), "db-1.db:7482");
     }
 
     /// The refusals are tested with the program. These cases must not open their ports.

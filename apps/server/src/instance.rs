@@ -4,13 +4,11 @@
 //! then on, also while the node waits for its cluster. A stop has the reverse order: the requests in
 //! progress end, and then the node hands over its lead and closes its store.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raft_rocks::rocksdb;
 use raft_rocks_grpc::{ErrorKind, Node, Phase};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -32,8 +30,6 @@ pub async fn run(
     metrics: PrometheusHandle,
     signalled: CancellationToken,
 ) -> anyhow::Result<()> {
-    check_directory(&config.dir)?;
-
     loop {
         let node = serve(&config, &metrics, &signalled).await?;
         let Err(cause) = node.with_timeout(CLOSE_TIMEOUT).shutdown().await else {
@@ -187,24 +183,4 @@ impl Ports {
         };
         Ok(Addresses { redis, http })
     }
-}
-
-/// Refuses the data of the server that preceded this one, before an open could change it. That
-/// server had its store in a folder, next to a marker, and used other column families.
-fn check_directory(dir: &Path) -> anyhow::Result<()> {
-    let former_names = ["store", "member-rocksdb", "member-memory", "member.toml"];
-    let has_former_name = former_names.iter().any(|name| dir.join(name).exists());
-
-    // The open reports a database that cannot be read.
-    let families = rocksdb::DB::list_cf(&rocksdb::Options::default(), dir.join("db"));
-    let mut families = families.unwrap_or_default().into_iter();
-    let has_former_family = families.any(|family| family == "kv" || family == "raft-driver");
-
-    ensure!(
-        !has_former_name && !has_former_family,
-        "--dir {} belongs to an earlier version of the server, whose format this one cannot read; \
-         start a new cluster in empty directories, and copy the keys with a client",
-        dir.display()
-    );
-    Ok(())
 }

@@ -4,13 +4,15 @@
 //! Read the modules in this order. Each uses only those before it.
 //!
 //! - `kv`: the state machine.
-//! - `config`: the flags, and the runtime's options that follow from them.
+//! - `printable`: the escapes for text in errors and log lines.
+//! - `address`, `config`: the flags, and the runtime's options that follow from them.
 //! - `members`, `service`: the requests that both protocols share.
 //! - `port`: the listeners for clients.
 //! - [`resp`], `http`: the two protocols.
 //! - `instance`: the life of a node, from its start to its stop.
 //! - [`cli`]: the program.
 
+mod address;
 pub mod cli;
 mod config;
 mod http;
@@ -18,6 +20,7 @@ mod instance;
 mod kv;
 mod members;
 mod port;
+mod printable;
 pub mod resp;
 mod service;
 #[cfg(feature = "testing")]

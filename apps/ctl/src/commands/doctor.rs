@@ -72,18 +72,21 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
         outln!("The node cannot start on this store.");
     }
     for finding in findings {
-        outln!("\n{finding}");
+        outln!();
+        outln!("{finding}");
         outln!("  Invariant: {}", finding.code.invariant());
         outln!("  Meaning: {}", finding.meaning);
     }
 
     if plan.obstacles.is_empty() {
-        outln!("\nRepair:");
+        outln!();
+        outln!("Repair:");
         for step in &plan.steps {
             outln!("  - {step}");
         }
     } else {
-        outln!("\nNo repair is possible:");
+        outln!();
+        outln!("No repair is possible:");
         for obstacle in &plan.obstacles {
             outln!("  - {obstacle}");
         }
@@ -93,7 +96,8 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
 }
 
 fn print_choices(diagnosis: &Diagnosis) -> Result<()> {
-    outln!("\nChoices, best first:");
+    outln!();
+    outln!("Choices, best first:");
     for (number, choice) in (1..).zip(choices(diagnosis)) {
         outln!("  {number}. {choice}");
     }

@@ -15,6 +15,7 @@ use super::read::StoreReader;
 use crate::args::{Common, Data, DumpArgs};
 use crate::exit::Exit;
 use crate::output::{self, hex};
+use crate::printable::printable;
 use crate::scan::States;
 
 pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
@@ -69,7 +70,7 @@ fn print_entries(
         }
 
         written = if common.json {
-            writeln!(out, "{document}")
+            writeln!(out, "{}", printable(&document.to_string()))
         } else {
             writeln!(out, "{}", entry_line(&document))
         };

@@ -93,8 +93,8 @@ fn check_snapshot_files_exist(common: &Common, store: &Path, scans: &[GroupScan]
         missing.is_empty(),
         "the store is unchanged: snapshot files are missing, but may be intact elsewhere; name the \
          node's snapshot directory with --snapshots, or confirm the loss by creating an empty file \
-         at each of these paths:\n{}",
-        missing.join("\n")
+         at each of these paths: {}",
+        missing.join(", ")
     );
     Ok(())
 }

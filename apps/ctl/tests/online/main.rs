@@ -112,6 +112,35 @@ async fn status_of_any_node_covers_cluster() {
     shut_down(cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn text_from_members_and_arguments_is_printed_as_text() {
+    let text = "é\n2 \u{1b}[2J\u{9b}\u{202e}:1";
+    let escaped = r"é\n2 \u001b[2J\u009b\u202e:1";
+    let mut cluster: Cluster = prepared(1);
+    let published = serde_json::json!({ "client": text }).to_string();
+    let options = cluster.options(1).metadata(published);
+    cluster.start_with(1, options).await;
+    let cluster = cluster.formed().await;
+
+    for args in [
+        &["members"][..],
+        &["status"],
+        &["status", "--json"],
+        &["transfer", &format!("no-{text}")],
+        &["status", "--timeout", text],
+        &[text],
+    ] {
+        let output = ask(&cluster, 1, args).await;
+        let printed = format!("{}{}", output.stdout, output.stderr);
+        assert!(printed.contains(escaped), "{args:?}: {printed:?}");
+        assert!(!printed.contains(['\u{1b}', '\u{9b}']), "{printed:?}");
+    }
+
+    let json = ask(&cluster, 1, &["members", "--json"]).await.json();
+    assert_eq!(json["members"][0]["client_address"], text);
+    shut_down(cluster).await;
+}
+
 /// A value of node 2 is changed while it is down. Later the leader reports that the other differs.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_members_with_another_state() {

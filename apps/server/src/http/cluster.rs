@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
+use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -97,8 +98,10 @@ pub async fn add(
 
 pub async fn remove(
     State(service): State<Arc<Service>>,
-    Path(id): Path<u64>,
+    id: Result<Path<u64>, PathRejection>,
 ) -> Result<StatusCode, ApiError> {
+    // axum's own response would quote the path without escapes.
+    let Path(id) = id.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     service.remove(&id.to_string()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

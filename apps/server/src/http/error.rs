@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use raft_rocks_grpc::ErrorKind;
 use serde::de::DeserializeOwned;
 
+use crate::printable::printable;
 use crate::service::RequestError;
 
 /// A failed request. The body of its response is one line of text.
@@ -27,7 +28,7 @@ impl ApiError {
     pub fn new(status: StatusCode, text: impl Display) -> Self {
         ApiError {
             status,
-            text: text.to_string(),
+            text: printable(&text.to_string()),
             leader: None,
         }
     }

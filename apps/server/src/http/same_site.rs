@@ -54,7 +54,7 @@ fn is_own_host(host: &str, config: &Config) -> bool {
         return true;
     }
 
-    let mut listed = config.http_host.iter().chain(&config.http_advertise);
+    let mut listed = config.http_hosts().chain(&config.http_advertise);
     listed.any(|listed| without_port(listed).as_ref() == Some(&name))
 }
 

@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 use bytes::{Bytes, BytesMut};
 
 use crate::kv::Outcome;
+use crate::printable::printable;
 use crate::service::RequestError;
 
 /// The text of Redis for an argument or a value that is no integer.
@@ -50,7 +51,7 @@ impl Reply {
         match self {
             Reply::Status(word) => put_line(out, '+', word),
             // An error can quote the client's input, and a line break would end it.
-            Reply::Error(text) => put_line(out, '-', text.replace(['\r', '\n'], " ")),
+            Reply::Error(text) => put_line(out, '-', printable(text)),
             Reply::Integer(number) => put_line(out, ':', number),
 
             Reply::Bulk(bytes) => {

@@ -53,6 +53,7 @@ fn refused_commands_change_nothing_and_keep_the_connection() {
     assert_reply(node, "GET padded\r\nGET largest\r\nEXISTS other", &expected);
     // The name of a command cannot end its error early.
     assert_eq!(node.ask(&array(&["A\r\n+B"])).unwrap().lines().count(), 1);
+    assert_error(node, &array(&["\u{1b}[2J"]), r"'\u001b[2J'");
 }
 
 #[test]

@@ -147,7 +147,44 @@ fn metrics_are_those_of_the_library_with_histograms() {
 
     let metrics = http(node, "GET /metrics", "").body;
     assert!(metrics.contains("raft_rocks_node_role{"), "{metrics}");
-    assert!(metrics.contains("_seconds_bucket{"), "{metrics}");
+
+    let histograms = metrics
+        .lines()
+        .filter_map(|line| line.strip_suffix(" histogram"));
+    let names = histograms.filter_map(|line| line.strip_prefix("# TYPE raft_rocks_"));
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    assert_eq!(
+        names,
+        [
+            "batch_bytes",
+            "batch_writes",
+            "grpc_proposal_seconds",
+            "sync_seconds"
+        ]
+    );
+    assert!(!metrics.contains(" summary\n"), "{metrics}");
+
+    // Each unit has a bound that would be useless for the two others.
+    for (name, own_bound) in [
+        ("batch_bytes", "1048576"),
+        ("batch_writes", "2"),
+        ("sync_seconds", "0.25"),
+    ] {
+        for bound in ["1048576", "2", "0.25"] {
+            let bucket = format!("raft_rocks_{name}_bucket{{le=\"{bound}\"}}");
+            assert_eq!(metrics.contains(&bucket), bound == own_bound, "{bucket}");
+        }
+    }
+}
+
+#[test]
+fn error_quotes_a_request_as_one_line_of_text() {
+    let cluster = InProcess::of(1, "");
+
+    let response = http(&cluster.nodes[0], "DELETE /cluster/members/a%0A%1Bb", "");
+    assert_eq!(response.status, 400);
+    assert!(response.body.contains(r"a\n\u001bb"), "{response:?}");
 }
 
 fn eosc(node: &Endpoints, path: &str, body: Value) -> Value {

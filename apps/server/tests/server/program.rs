@@ -14,10 +14,12 @@ use tempfile::TempDir;
 
 use crate::harness::{Cluster, PROGRAM, bulk, until_reply};
 
+const FREE_PORTS: &str = "--listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
+
 /// Runs the program in `dir` until it exits, and returns its exit code and its output.
 fn run_in(dir: &Path, flags: &str) -> (Option<i32>, String) {
     let mut command = command(PROGRAM);
-    command.current_dir(dir).args(flags.split_whitespace());
+    command.current_dir(dir).args(flags.split(' '));
 
     let logs = TempDir::new().unwrap();
     let mut process = Process::start(&mut command, &logs.path().join("log")).unwrap();
@@ -53,6 +55,13 @@ fn invalid_flags_exit_with_2_and_create_nothing() {
 
     for flags in [
         "--join :7481",
+        "--join ,",
+        "--join 127.0.0.1:7482;localhost",
+        "--join 127.0.0.1:1|127.0.0.1:2",
+        "--join http://localhost:7482",
+        "--client-advertise a\nb:7481",
+        "--http-advertise a\u{1b}[2J:7483",
+        "--unknown\nflag",
         "--join 10.0.0.1:7482",
         "--listen 10.0.0.1:7481",
         "--http-listen 10.0.0.1:7483",
@@ -66,7 +75,8 @@ fn invalid_flags_exit_with_2_and_create_nothing() {
     ] {
         let (code, output) = run_in(dir.path(), flags);
         assert_eq!(code, Some(2), "{flags}: {output}");
-        errors += &format!("{flags}\n{}\n\n", output.lines().next().unwrap());
+        let first_line = output.lines().next().unwrap();
+        errors += &format!("{}\n{first_line}\n\n", flags.escape_debug());
     }
 
     expect_file!["golden/usage_errors.txt"].assert_eq(&errors);
@@ -78,7 +88,6 @@ fn failed_start_exits_with_1_and_names_the_flag() {
     let dir = TempDir::new().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = listener.local_addr().unwrap();
-    let free = "--listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 
     for (flags, part) in [
         (format!("--listen {taken}"), "give --listen a free port"),
@@ -89,7 +98,7 @@ fn failed_start_exits_with_1_and_names_the_flag() {
         (format!("--peer-listen {taken}"), "pass a free port"),
         ("--tls-ca a --tls-cert b --tls-key c".to_owned(), "--tls-ca"),
     ] {
-        let (code, output) = run_in(dir.path(), &format!("{free} {flags}"));
+        let (code, output) = run_in(dir.path(), &format!("{FREE_PORTS} {flags}"));
         assert!(code == Some(1) && output.contains(part), "{output}");
     }
 }
@@ -186,25 +195,44 @@ fn signals_shut_down_gracefully() {
     until_reply(second, "GET k", &bulk("v"));
 }
 
+/// Regression: the error blamed the store on an earlier version.
 #[test]
-fn directory_of_the_former_server_is_refused_unchanged() {
+fn parent_of_a_store_is_refused_unchanged_and_the_store_is_named() {
     let dir = TempDir::new().unwrap();
     let mut options = StoreOptions::default();
-    options.column_families = vec!["kv".to_owned()];
     options.reserve_bytes = Some(0);
-
-    fs::create_dir(dir.path().join("data")).unwrap();
-    fs::write(dir.path().join("data/member-rocksdb"), "").unwrap();
     drop(RaftStore::create(dir.path().join("data/store"), options).unwrap());
     let before = files_in(dir.path());
 
-    // The second directory is like a restored backup.
-    for flags in ["--dir data", "--dir data/store"] {
-        let (code, output) = run_in(dir.path(), flags);
-        assert!(
-            code == Some(1) && output.contains("earlier version"),
-            "{output}"
-        );
-    }
+    let (code, output) = run_in(dir.path(), &format!("{FREE_PORTS} --dir data"));
+
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("has a store in a subdirectory"), "{output}");
+    assert!(output.contains("data/store"), "{output}");
     assert!(files_in(dir.path()) == before);
+}
+
+/// Regression: these seeds got the advice `--insecure`.
+#[test]
+fn seeds_may_have_semicolons_and_capitals() {
+    let cluster = Cluster::of(1, "");
+    let seed = cluster.nodes[0].peer.replace("127.0.0.1", "LOCALHOST");
+
+    let joiner = cluster.start(2, &format!("--join {};{seed}", free_address()));
+    joiner.wait_until_ready();
+}
+
+#[test]
+fn log_lines_and_the_last_error_have_no_control_characters() {
+    let (text, escaped) = ("a\u{1b}[2J\u{9b}b", r"a\u001b[2J\u009bb");
+    let cluster = Cluster::single("");
+
+    let waiting = cluster.start(2, &format!("--force-new-cluster {text}/1"));
+    waiting.process.wait_for_text("no cluster was created");
+    let log = waiting.process.log();
+    assert!(log.contains(escaped), "{log:?}");
+
+    let flags = format!("{FREE_PORTS} --tls-ca {text} --tls-cert b --tls-key c");
+    let (_, output) = run_in(cluster.dir.path(), &flags);
+    assert!(output.contains(escaped), "{output:?}");
 }

@@ -36,7 +36,8 @@ impl Address {
     /// Returns whether the host is `localhost` or a loopback IP address. Other names are not
     /// resolved, because the result could change after the check.
     pub(crate) fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+        self.host.eq_ignore_ascii_case("localhost")
+            || self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
     }
 
     pub(crate) fn is_unspecified(&self) -> bool {

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::printable::printable;
+
 /// The default of the least time between two lines.
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,6 +35,7 @@ impl RateLimitedLog {
 
     /// Logs `message` as a warning, with the number of lines suppressed since the last one.
     pub fn warn(&self, message: impl FnOnce() -> String) {
+        let message = || printable(&message());
         match self.admit() {
             None => {}
             Some(0) => log::warn!("{}", message()),

@@ -60,6 +60,17 @@ async fn invalid_options_are_refused_before_the_directory_is_created() {
 }
 
 #[tokio::test]
+async fn localhost_is_loopback_in_any_case() {
+    let (mut cluster, first) = single().await;
+    let seed = first.status().address.replace("127.0.0.1", "LOCALHOST");
+
+    cluster
+        .start_with(2, cluster.options(2).seeds([seed]))
+        .await;
+    cluster.wait_for_voters(&[1, 2]).await;
+}
+
+#[tokio::test]
 async fn address_beyond_loopback_needs_tls_or_the_insecure_option() {
     let (mut cluster, node) = single().await;
     let invitation = node.add(NewMember::voter(REMOTE)).await;
