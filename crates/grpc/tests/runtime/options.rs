@@ -22,6 +22,7 @@ async fn invalid_options_are_refused_before_the_directory_is_created() {
     for (options, reason) in [
         (Options::new(""), "HOST:PORT"),
         (Options::new("localhost"), "HOST:PORT"),
+        (Options::new("a\n\u{1b}b:1"), r"a\n\u001bb:1"),
         (Options::new("http://localhost:1"), "HOST:PORT"),
         (Options::new("localhost:65536"), "HOST:PORT"),
         (Options::new("0.0.0.0:1").insecure(), "listen_on"),
