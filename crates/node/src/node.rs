@@ -154,7 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// A follower or a learner forwards the command to its leader, and finds the outcome in its own
     /// log, even if that leader crashes. It thus waits for its own disk, and its machine has the
-    /// command when the request ends. The leader refuses the commands of a member that has not
+    /// command when the request ends. The leader refuses the commands of a member that is far from
     /// [caught up](FollowerStatus::is_caught_up).
     ///
     /// # Errors
@@ -395,10 +395,11 @@ impl<M: StateMachine> DurableNode<M> {
     /// paused](Self::is_paused), pass it the waiting inputs, and repeat this call without waiting
     /// for further ones.
     ///
-    /// A node with more than half an election timeout of work is *overloaded*. While the leader is,
-    /// or a member that it needs for a majority, it takes one command for two entries that this
-    /// node applies, and refuses the others as [`ErrorKind::Busy`]. A member with more than 16 MiB
-    /// of unapplied entries does not campaign, and gets further ones only if the majority needs it.
+    /// A node with more than a quarter of an election timeout of work, or with more than 8 MiB of
+    /// unapplied entries, is *overloaded*. While the leader is, or a member that it needs for a
+    /// majority, it takes one command for two entries that this node applies. It shares these
+    /// equally among the proposing nodes, and refuses the others as [`ErrorKind::Busy`]. A member
+    /// with more than 16 MiB of unapplied entries gets further ones only if the majority needs it.
     ///
     /// # Errors
     /// As `handle_readies`.

@@ -9,7 +9,7 @@
 //! - [`pacing`] has the window and the timeout of a link, for entries and for snapshots.
 //! - [`catch_up`] decides for how long the leader keeps entries for a member that lags.
 //! - [`disputes`] finds a leader with another history, and decides which side stops.
-//! - [`throttle`] slows the commands down to the machine of a member that the group needs.
+//! - [`overload`] decides whom the majority needs, and which commands the leader takes.
 //! - [`stall`] notices that the entries reach no majority.
 //! - [`reorder`] is the follower's side, which keeps the appends that arrive too early.
 
@@ -17,7 +17,7 @@ pub(crate) mod catch_up;
 pub(crate) mod disputes;
 mod flow;
 pub(crate) mod followers;
+pub(crate) mod overload;
 pub(crate) mod pacing;
 pub(crate) mod reorder;
 pub(crate) mod stall;
-pub(crate) mod throttle;

@@ -18,7 +18,6 @@ use std::collections::VecDeque;
 use raft::eraftpb::Entry;
 use raft::{Raft, ReadState, Storage};
 
-use crate::error::{Error, Result};
 use crate::forwarding::messages::Refusal;
 
 /// The time after which a request ends without a result, in election timeouts.
@@ -75,7 +74,7 @@ struct PendingRequest {
 }
 
 struct PendingProposal {
-    /// `None` for the commands of another member, which count only in `check_load`.
+    /// `None` for the commands of another member, which count only in `is_commit_overdue`.
     id: Option<RequestId>,
     start_tick: u64,
     command_bytes: u64,
@@ -236,29 +235,23 @@ impl<T> Requests<T> {
         request.id
     }
 
-    /// Refuses a new proposal if the oldest uncommitted one has waited for more than half an
-    /// election timeout, apart from syncs. Unlike a limit of bytes, this sign fits links of any
-    /// speed.
-    pub(crate) fn check_load<S: Storage>(&self, raft: &Raft<S>) -> Result<()> {
+    /// Returns whether the oldest uncommitted proposal has waited for more than half an election
+    /// timeout, apart from syncs. Unlike a limit of bytes, this sign fits links of any speed.
+    pub(crate) fn is_commit_overdue<S: Storage>(&self, raft: &Raft<S>) -> bool {
         let commit = (raft.term, raft.raft_log.committed);
         let is_settled = |proposal: &PendingProposal| (proposal.term, proposal.index) <= commit;
         let Some(oldest) = self
             .proposals
             .get(self.proposals.partition_point(is_settled))
         else {
-            return Ok(());
+            return false;
         };
 
         // All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
         // equal disk can take twice as long as this node, because the entry may just miss a sync.
         let sync_ticks = 2 * oldest.disk_ticks;
         let waited_ticks = self.ticks - oldest.start_tick;
-        if waited_ticks > self.election_ticks / 2 + sync_ticks {
-            return Err(Error::busy(
-                "its oldest proposal still waits for the followers",
-            ));
-        }
-        Ok(())
+        waited_ticks > self.election_ticks / 2 + sync_ticks
     }
 
     /// Counts a tick, ends the requests that have timed out, and schedules a retry for unconfirmed

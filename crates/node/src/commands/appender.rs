@@ -14,6 +14,7 @@ use crate::membership::handover::Departure;
 use crate::options::check_entry_size;
 use crate::ready::backlog::Backlog;
 use crate::replication::followers::Followers;
+use crate::replication::overload::Proposal;
 use crate::space::admission::NodeSpace;
 use crate::state::AppliedState;
 
@@ -35,18 +36,9 @@ pub(crate) struct Appender<'a, M: StateMachine> {
 impl<M: StateMachine> Appender<'_, M> {
     /// Appends a command of the leader's own caller, and returns the id of its request.
     pub(super) fn append_own(&mut self, command: Vec<u8>) -> Result<RequestId> {
-        // As for a proposer that has not caught up, the outcome would come too late.
-        if self
-            .backlog
-            .is_far_behind(&self.raw.raft, self.state.index())
-        {
-            let cause = "its state machine has many commands to apply";
-            return Err(Error(Reason::ProposerBusy { cause }));
-        }
-
         let command = self.checked_by_machine(command)?;
         let bytes = command.len() as u64;
-        self.append(command, None)?;
+        self.append(self.raw.raft.id, command, None)?;
         Ok(self.requests.add_proposal(&self.raw.raft, bytes))
     }
 
@@ -84,8 +76,7 @@ impl<M: StateMachine> Appender<'_, M> {
         Ok(())
     }
 
-    /// Appends a command or a fence of `proposer`, unless that node would not see its entry in
-    /// time.
+    /// Appends a command or a fence of `proposer`, unless that node would drop its entry.
     fn append_forwarded(
         &mut self,
         proposer: u64,
@@ -94,16 +85,12 @@ impl<M: StateMachine> Appender<'_, M> {
         mut command: Vec<u8>,
     ) -> Result<()> {
         check_proposer_space(report.space)?;
-        if !self.followers.is_caught_up(&self.raw.raft, proposer) {
-            let cause = "it has not caught up with the leader";
-            return Err(Error(Reason::ProposerBusy { cause }));
-        }
 
         let is_fence = command.is_empty();
         if !is_fence {
             command = self.checked_by_machine(command)?;
         }
-        self.append(command, Some(tag))
+        self.append(proposer, command, Some(tag))
     }
 
     /// Returns a command as the machine's check has left it, or the reason not to append it.
@@ -115,29 +102,39 @@ impl<M: StateMachine> Appender<'_, M> {
 
     /// Appends an entry to this leader's log, unless the group lacks the disk space or the
     /// capacity.
-    fn append(&mut self, data: Vec<u8>, tag: Option<Tag>) -> Result<()> {
+    fn append(&mut self, proposer: u64, data: Vec<u8>, tag: Option<Tag>) -> Result<()> {
         let raft = &self.raw.raft;
-        self.followers.check_space(raft)?;
         self.space
             .admit_proposal(raft, self.state, data.len() as u64)?;
-        self.requests.check_load(raft)?;
-        let own_report = self.own_report();
-        self.followers.check_throttles(raft, own_report)?;
+        let proposal = self.describe(proposer, &data);
+        self.followers.overload.admit(raft, proposal)?;
         self.departure.check_not_begun()?;
 
         let context = tag.map(Tag::encode).unwrap_or_default();
-        guards::propose_command(self.raw, context, data)?;
-        self.followers.count_command();
-        Ok(())
+        guards::propose_command(self.raw, context, data)
     }
 
-    fn own_report(&self) -> Report {
+    /// Collects the facts for the rule on overload.
+    fn describe(&self, proposer: u64, data: &[u8]) -> Proposal {
+        let raft = &self.raw.raft;
         let applied_index = self.state.index();
-        Report {
-            is_overloaded: self.backlog.is_overloaded(&self.raw.raft, applied_index),
-            is_backlog_full: self.backlog.is_full(),
-            space: self.space.free(),
-            applied_index,
+        let is_proposer_caught_up = if proposer == raft.id {
+            !self.backlog.is_far_behind(raft, applied_index)
+        } else {
+            self.followers.may_propose(raft, proposer)
+        };
+
+        Proposal {
+            proposer,
+            is_fence: data.is_empty(),
+            is_proposer_caught_up,
+            is_commit_overdue: self.requests.is_commit_overdue(raft),
+            own_report: Report {
+                is_overloaded: self.backlog.is_overloaded(raft, applied_index),
+                is_backlog_full: self.backlog.is_full(),
+                space: self.space.free(),
+                applied_index,
+            },
         }
     }
 }

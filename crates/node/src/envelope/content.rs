@@ -55,7 +55,7 @@ pub(crate) enum SpaceFor {
 /// The facts that a node reports about itself in each envelope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// Whether its machine has more than half an election timeout of work.
+    /// Whether its machine has so much work that the commands should slow down.
     pub is_overloaded: bool,
     /// Whether it wants no further entries before its machine has applied some.
     pub is_backlog_full: bool,

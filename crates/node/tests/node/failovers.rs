@@ -151,7 +151,7 @@ brief_and_thorough!(slow_syncs_split_no_vote);
 /// Regression: both survivors campaigned when they had applied their logs, at the same moment.
 fn equal_backlogs_split_no_vote(effort: Effort) {
     // With the longest commands, a single one outlasts a turn. The last backlog is an overload.
-    for (voters, apply_time, commands) in [(3, 10, 40), (5, 10, 40), (3, 300, 2), (3, 10, 150)] {
+    for (voters, apply_time, commands) in [(3, 10, 40), (5, 10, 40), (3, 300, 2), (3, 10, 100)] {
         let mut timeline = Timeline::new(voters, NEARBY, NO_SYNC_TIME);
         for host in timeline.hosts.values_mut() {
             host.apply_time = apply_time * MS;

@@ -35,6 +35,7 @@ mod machines;
 mod membership_data;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod overload;
 mod pauses;
 mod proposals;
 mod random;

@@ -105,10 +105,12 @@ fn follower_with_a_full_backlog_gets_no_entries_unless_it_is_needed() {
     assert_eq!(applied_count(&group, 3), 8 * 15);
 }
 
+/// Node 3 falls behind in its log, and gets all entries once node 2 has fallen silent.
 #[test]
 fn needed_follower_applies_each_entry_of_a_full_backlog_once() {
-    let mut group = group_of(2, &[2]);
-    for _ in 0..6 {
+    const WRITES: usize = 8 * 15;
+    let mut group = group_of(3, &[3]);
+    for _ in 0..8 {
         for _ in 0..15 {
             group.node(1).propose(vec![1; 1 << 20]).unwrap();
         }
@@ -118,16 +120,22 @@ fn needed_follower_applies_each_entry_of_a_full_backlog_once() {
             group.exchange();
         }
     }
-    let status = group.node(2).status();
+
+    group.nodes.remove(&2);
+    while group.node(3).status().commit_index < group.node(1).status().last_index {
+        group.nodes.values_mut().for_each(DurableNode::tick);
+        group.exchange();
+    }
+    let status = group.node(3).status();
     assert!(
         status.commit_index - status.applied_index > 32,
         "{status:?}"
     );
 
-    for _ in 0..6 * 15 {
+    for _ in 0..WRITES {
         group.exchange();
     }
-    assert_eq!(applied_count(&group, 2), 6 * 15);
+    assert_eq!(applied_count(&group, 3), WRITES);
 }
 
 /// Node 2 needs the vote of node 3, which is overloaded.

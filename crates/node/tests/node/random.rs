@@ -12,7 +12,8 @@
 //! that wait for them.
 //!
 //! In each fourth run, the machines have different speeds: each start of a node pauses after its
-//! own number of commands. Long bursts then give some of them a backlog, or overload them.
+//! own number of commands. Long bursts then give some of them a backlog, or overload them. These
+//! runs also have a phase of [`overload`].
 //!
 //! One run in six begins with plain `RawNode`s, those of `examples/embed_async.rs`. After a first
 //! phase of faults all of them stop, and `DurableNode`s adopt their stores.
@@ -29,6 +30,8 @@
 //! twice. Further nodes join that cluster under the same faults.
 //!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
+
+mod overload;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -47,6 +50,7 @@ use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::member::{Member, Shared};
 use crate::harness::network::{Links, Network};
+use crate::harness::obstacle::Obstacle;
 use crate::harness::running::Running;
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
 use crate::harness::wire::Inspect;
@@ -73,7 +77,7 @@ const INTERVAL_LEN: usize = 16;
 const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 37;
+const KINDS_OF_EVENTS: usize = 40;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -87,6 +91,10 @@ struct Run {
     long_len: usize,
     /// Copies of delivered messages, which can arrive again at any time.
     echoes: Vec<Envelope>,
+    /// The followers that take no entries.
+    obstacles: BTreeMap<u64, Obstacle>,
+    /// A node that is not started again.
+    killed: Option<u64>,
 }
 
 /// Draws the options for a run whose longest command has `long_len` bytes.
@@ -172,6 +180,8 @@ impl Run {
             isolation_ticks: 0,
             long_len,
             echoes: Vec::new(),
+            obstacles: BTreeMap::new(),
+            killed: None,
         };
         for id in &initial_members {
             run.create(*id, Some(&initial_members));
@@ -392,6 +402,9 @@ impl Run {
         let arrived = self.cluster.network().receive(id);
         let mut received = Vec::new();
         for envelope in arrived {
+            let Some(envelope) = self.pass_obstacles(envelope) else {
+                continue;
+            };
             if self.fault(10) {
                 self.echoes.push(envelope.clone());
             }
@@ -448,8 +461,8 @@ impl Run {
     /// Runs one tick. Each stopped node starts with a chance of one half, and each node gets its
     /// messages twice, in a random order of the nodes.
     fn tick(&mut self) {
-        for member in self.cluster.members.values_mut() {
-            if self.rng.bool() {
+        for (id, member) in &mut self.cluster.members {
+            if self.rng.bool() && self.killed != Some(*id) {
                 member.start();
             }
             member.tick();
@@ -616,6 +629,9 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     let mut ticks = run.recover();
     run.check_traffic();
     run.complete_intervals();
+    if run.cluster.setup.commands_per_call.is_some() {
+        ticks = ticks.max(run.overload(seed / 4));
+    }
 
     let shared = &run.cluster.shared;
     for entry in shared.history().entries.values() {

@@ -16,6 +16,7 @@ pub mod history;
 pub mod link;
 pub mod member;
 pub mod network;
+pub mod obstacle;
 pub mod probe;
 mod reclaiming;
 pub mod running;

@@ -23,6 +23,7 @@ use tempfile::TempDir;
 
 use super::ELECTION_TICKS;
 use super::disk::{RunningSync, hold_syncs};
+use super::obstacle::Obstacle;
 
 pub const MS: Duration = Duration::from_millis(1);
 pub const TICK: Duration = Duration::from_millis(100);
@@ -70,6 +71,7 @@ pub struct Host {
     pub command_bytes: usize,
     /// A host that is down loses its inputs. Its node keeps its state, as if it had restarted.
     pub is_down: bool,
+    pub obstacle: Option<Obstacle>,
     /// The times at which commands of this node's writers have succeeded.
     pub successes: Vec<Duration>,
     /// The commands of these writers that have ended with an unknown outcome.
@@ -122,6 +124,7 @@ impl Timeline {
                 apply_time: Duration::ZERO,
                 command_bytes: 1,
                 is_down: false,
+                obstacle: None,
                 successes: Vec::new(),
                 unknown_outcomes: 0,
                 keeps_writing: false,
@@ -437,10 +440,20 @@ impl Timeline {
         }
     }
 
-    fn send(&mut self, time: Duration, envelope: Envelope) {
+    fn send(&mut self, time: Duration, mut envelope: Envelope) {
         let to = envelope.to();
-        if !self.hosts.contains_key(&to) {
+        let Some(receiver) = self.hosts.get(&to) else {
             return;
+        };
+
+        let tick = time.div_duration_f64(TICK) as u64;
+        if let Some(obstacle) = receiver.obstacle
+            && obstacle.drops(&envelope, tick)
+        {
+            return;
+        }
+        if let Some(obstacle) = self.hosts[&envelope.sender()].obstacle {
+            envelope = obstacle.report_in(envelope, tick);
         }
 
         let arrival = time + self.delay();
