@@ -140,9 +140,10 @@ impl<M: Machine> Node<M> {
     /// A follower forwards the command, and finds it in its own log. It thus learns the outcome
     /// even if the leader crashes, and repeats a command that the crash has dropped.
     ///
-    /// A command waits on this node until the work ahead of it will end well within its timeout.
-    /// The excess of an overload thus fails as [`ErrorKind::Unavailable`], without an effect. A
-    /// node holds up to 16 MiB of commands. Concurrent calls can be applied in any order.
+    /// A command waits in this node's queue until the leader takes it, and begins only while the
+    /// work ahead of it will end well within its timeout. The excess of an overload thus fails as
+    /// [`ErrorKind::Unavailable`], without an effect. A node holds up to 16 MiB of commands.
+    /// Concurrent calls can be applied in any order.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:

@@ -115,20 +115,27 @@ impl Task {
 pub(crate) struct Proposal {
     pub command: Bytes,
     pub route: Route,
+    /// The moment at which the command has waited for half of its time.
+    pub halftime: Instant,
     pub deadline: Instant,
     /// The thread takes this to propose the command, and the caller to withdraw it.
     pub claim: Claim,
     pub reply: Reply<AnyOutput>,
 }
 
-/// The right to decide on a command, which only one of its clones gets.
+/// The right to decide on a command, which one of its clones has at a time.
 #[derive(Clone, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 
 impl Claim {
-    /// Returns whether this is the first call on any clone.
+    /// Takes the right, and returns whether no clone has had it.
     pub(crate) fn take(&self) -> bool {
         !self.0.swap(true, Ordering::SeqCst)
+    }
+
+    /// Gives the right up, after an attempt that has had no effect.
+    pub(crate) fn release(&self) {
+        self.0.store(false, Ordering::SeqCst);
     }
 }
 
@@ -190,6 +197,8 @@ struct State {
     exit_result: Option<Result<()>>,
     /// The start of the thread's current step, unless it waits for an input.
     busy_since: Option<Instant>,
+    /// The last refusal that has sent a command back to its queue, and its time.
+    last_refusal: Option<(Instant, Error)>,
 }
 
 impl Mailbox {
@@ -251,6 +260,16 @@ impl Mailbox {
     pub(crate) fn busy_time(&self) -> Duration {
         let since = self.state.lock().busy_since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Keeps the reason for which commands wait, for the callers whose time runs out meanwhile.
+    pub(crate) fn record_refusal(&self, refusal: Error) {
+        self.state.lock().last_refusal = Some((Instant::now(), refusal));
+    }
+
+    pub(crate) fn refusal_since(&self, start: Instant) -> Option<Error> {
+        let (time, refusal) = self.state.lock().last_refusal.clone()?;
+        (time >= start).then_some(refusal)
     }
 
     /// Tells the thread to end, drops the queued arrivals and fails the queued tasks. The first

@@ -11,6 +11,7 @@ mod commit_delay;
 mod event_loop;
 mod membership;
 mod peers;
+mod queue;
 mod records;
 mod requests;
 pub(crate) mod start;

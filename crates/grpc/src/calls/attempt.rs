@@ -7,7 +7,6 @@
 //!    it has had no effect.
 //! 3. A task keeps its share of the memory budget until it ends, even if its caller gives up.
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,6 +109,7 @@ impl Call {
     }
 
     /// Proposes a command, unless the node knows no leader, or has to name that leader instead.
+    /// Withdraws the command if the deadline or the stop of the node comes while it waits.
     pub(crate) async fn propose_once(&self, command: Bytes, route: Route) -> Result<AnyOutput> {
         let own_id = self.shared.identity()?.contact.id;
         let leader = self.shared.published.leader();
@@ -120,27 +120,15 @@ impl Call {
             _ => {}
         }
 
-        let claim = Claim::default();
-        tokio::select! {
-            biased;
-            error = self.withdraw_overdue(&claim) => Err(error),
-            result = self.queue_command(command, route, &claim) => result,
-        }
-    }
-
-    /// Queues a command, and waits for its outcome. Withdraws it if the deadline or the stop of the
-    /// node comes before its begin.
-    async fn queue_command(
-        &self,
-        command: Bytes,
-        route: Route,
-        claim: &Claim,
-    ) -> Result<AnyOutput> {
         let len = command.len();
+        let claim = Claim::default();
+        let started = Instant::now();
+        let time_left = self.deadline.saturating_duration_since(started);
         let task = |reply| {
             Task::Propose(Proposal {
                 command,
                 route,
+                halftime: (started + time_left / 2).into_std(),
                 deadline: self.deadline.into_std(),
                 claim: claim.clone(),
                 reply,
@@ -149,9 +137,8 @@ impl Call {
 
         match self.queue(&self.shared.intake.commands, len, task).await {
             Err(error) if error.is_outcome_unknown() && claim.take() => {
-                // On a busy host, the deadline can pass before `withdraw_overdue` has run.
                 if Instant::now() >= self.deadline {
-                    return Err(self.overdue_error());
+                    return Err(self.overdue_error(started));
                 }
                 Err(self.shared.mailbox.stopped_error())
             }
@@ -159,20 +146,14 @@ impl Call {
         }
     }
 
-    /// Withdraws a command that has not begun after half of its remaining time, and otherwise never
-    /// returns. Under overload, each command would otherwise begin shortly before its deadline.
-    async fn withdraw_overdue(&self, claim: &Claim) -> Error {
-        sleep(self.deadline.saturating_duration_since(Instant::now()) / 2).await;
-        if !claim.take() {
-            return pending().await;
-        }
-        self.overdue_error()
-    }
-
-    fn overdue_error(&self) -> Error {
-        self.shared.takes_no_commands(
-            "its earlier ones still wait for the disk, a majority or the state machine",
-        )
+    /// Returns why a command has waited from `started` to its deadline.
+    fn overdue_error(&self, started: Instant) -> Error {
+        let refusal = self.shared.mailbox.refusal_since(started.into_std());
+        refusal.unwrap_or_else(|| {
+            self.shared.takes_no_commands(
+                "its earlier ones still wait for the disk, a majority or the state machine",
+            )
+        })
     }
 
     /// Lets the node's thread run a query. A query changes nothing, so its errors never leave an
@@ -305,7 +286,10 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
     use raft_rocks::{RaftMachineStorage, StoreOptions};
+    use tokio::time::timeout;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -359,14 +343,21 @@ mod tests {
 
     /// Regression: the running node failed with `Stopped`.
     #[tokio::test(start_paused = true)]
-    async fn command_is_unavailable_if_its_deadline_overtakes_its_withdrawal() {
-        let call = Call::new(&call_without_thread().shared, Duration::from_millis(1));
-        let claim = Claim::default();
+    async fn command_that_waits_until_its_deadline_is_withdrawn_as_unavailable() {
+        let call = Call::new(&call_without_thread().shared, Duration::from_secs(1));
+        call.shared.published.replace(View {
+            leader: Some(2),
+            ..View::default()
+        });
 
-        let result = call.queue_command("x".into(), Route::Forward, &claim).await;
+        let mut proposing = Box::pin(call.propose_once("x".into(), Route::Forward));
+        assert!(timeout(Duration::ZERO, &mut proposing).await.is_err());
+        let Some(Task::Propose(proposal)) = call.shared.mailbox.pop_task() else {
+            panic!("the command is not queued");
+        };
 
-        assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
-        assert!(!claim.take());
+        assert_eq!(proposing.await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert!(!proposal.claim.take());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,24 +1,16 @@
-//! The decision when a waiting command may begin. This module has no clock.
+//! Whether a command has the time to succeed. This module has no clock.
 //!
 //! A command that has begun can only succeed or end as unknown, while one that still waits can fail
-//! without an effect. Each node therefore keeps the excess of its callers' commands out of the log:
+//! without an effect. The leader limits the load of the group, but knows no deadlines. So each node
+//! lets the commands of its callers begin only on these conditions:
 //!
-//! - **The work in progress is short.** The node's commands together take a fraction of an election
-//!   timeout to apply, which also bounds the wait of reads and of a new leader.
-//! - **A command has the time to succeed.** The work ahead of it ends well before its deadline.
+//! - **The work ahead of a command ends well before its deadline.**
 //! - **A burst begins slowly**, because its commands may be slower than all earlier ones. A
-//!   *window* grows with each success, and shrinks while it is not used, as in TCP (RFC 5681 and
-//!   7661).
-//!
-//! Each node decides for its own callers, because only it knows their deadlines, and they wait for
-//! its own machine. At the leader, a common queue would prefer the leader's callers. The leader's
-//! `DurableNode` adds a limit for all: it refuses commands while its own work is long.
+//!   *window* grows with each success, shrinks while it is not used, and closes at a refusal, as in
+//!   TCP (RFC 5681 and 7661).
 
 use std::time::Duration;
 
-/// The part of an election timeout that the commands of one node may take to apply. Three nodes
-/// thus stay below the limit of the leader, which is a half.
-const WORK_DIVISOR: u32 = 8;
 /// A command needs this many times the machine's work ahead of it before its deadline.
 const WORK_SAFETY_FACTOR: u32 = 3;
 /// A command needs its own latency, and this many times that of the commands ahead of it, before
@@ -42,8 +34,10 @@ pub(super) struct Load {
 }
 
 impl Load {
-    fn time_of(&self, commands: u64) -> Duration {
-        times(self.apply_time, commands)
+    /// Returns the time that the machine needs for its work, with `commands` of this node in
+    /// progress. A follower's latest ones are not in its log yet.
+    pub(super) fn work(&self, commands: u64) -> Duration {
+        times(self.apply_time, self.unapplied_entries.max(commands))
     }
 }
 
@@ -57,9 +51,9 @@ pub(super) struct Admitted {
 
 /// The commands of this node's callers that have begun, and have no outcome yet.
 ///
-/// Invariant: an idle node admits any command, so no outdated measurement can block it.
+/// Invariant: an idle node requires no time, so no outdated measurement can block it.
 pub(super) struct Admission {
-    work_max: Duration,
+    tick: Duration,
     commands: u64,
     used_slots: u64,
     window_slots: u64,
@@ -68,50 +62,44 @@ pub(super) struct Admission {
     /// The latency of the last successful command, divided by the slots that were used at its
     /// begin.
     slot_time: Duration,
+    /// The whole latency of that command.
+    latency: Duration,
 }
 
 impl Admission {
-    pub(super) fn new(election_timeout: Duration) -> Self {
+    pub(super) fn new(tick: Duration) -> Self {
         Admission {
-            work_max: election_timeout / WORK_DIVISOR,
+            tick,
             commands: 0,
             used_slots: 0,
             window_slots: WINDOW_MIN,
             peak_slots: 0,
             slot_time: Duration::ZERO,
+            latency: Duration::ZERO,
         }
     }
 
-    /// Returns whether a command of `len` bytes may begin now, if its deadline is `time_left` away.
-    pub(super) fn admits(&self, load: Load, len: usize, time_left: Duration) -> bool {
-        let mut required_time = self.work_ahead(load).saturating_mul(WORK_SAFETY_FACTOR);
+    pub(super) fn has_room(&self) -> bool {
+        self.used_slots < self.window_slots
+    }
+
+    /// Returns the time that a command of `len` bytes needs before its deadline, if it begins now.
+    pub(super) fn required_time(&self, load: Load, len: usize) -> Duration {
+        let work_time = load.work(self.commands).saturating_mul(WORK_SAFETY_FACTOR);
+        if self.commands == 0 {
+            return work_time;
+        }
 
         // A slow link or disk shows only in the latency. Assume the worst, that it grows with the
         // commands in progress. If it does not, the next success corrects the estimate.
-        if self.commands > 0 {
-            let slots = LATENCY_SAFETY_FACTOR * self.used_slots + slots_of(len);
-            required_time = required_time.max(times(self.slot_time, slots));
-        }
-
-        self.used_slots < self.window_slots
-            && !self.is_machine_saturated(load)
-            && required_time <= time_left
+        let slots = LATENCY_SAFETY_FACTOR * self.used_slots + slots_of(len);
+        work_time.max(times(self.slot_time, slots))
     }
 
-    /// Returns whether the machine has so much work that it explains why commands wait.
-    pub(super) fn is_machine_slow(&self, load: Load) -> bool {
-        self.work_ahead(load) >= self.work_max
-    }
-
-    fn work_ahead(&self, load: Load) -> Duration {
-        // A follower's latest commands are not in its log yet.
-        load.time_of(load.unapplied_entries.max(self.commands))
-    }
-
-    /// Returns whether the commands in progress keep the machine busy. That takes two, so that one
-    /// is replicated while the other one is applied.
-    fn is_machine_saturated(&self, load: Load) -> bool {
-        self.commands >= 2 && load.time_of(self.commands) >= self.work_max
+    /// Returns the time that a command needs even on an idle node, if its wait has brought it close
+    /// to its deadline.
+    pub(super) fn least_time(&self) -> Duration {
+        times(self.latency.max(self.tick), LATENCY_SAFETY_FACTOR)
     }
 
     /// Counts a command of `len` bytes that has begun.
@@ -135,10 +123,21 @@ impl Admission {
 
     /// Notes the latency of a success, and widens the window up to twice its recent use.
     pub(super) fn record_success(&mut self, command: Admitted, latency: Duration) {
+        self.latency = latency;
         self.slot_time = latency / u32::try_from(command.used_slots).unwrap_or(u32::MAX);
         if self.window_slots < 2 * self.peak_slots {
             self.window_slots += command.slots;
         }
+    }
+
+    /// Closes the window. The leader would refuse further commands too.
+    pub(super) fn record_refusal(&mut self) {
+        self.window_slots = self.window_slots.min(self.used_slots);
+    }
+
+    /// Opens the window for one command.
+    pub(super) fn allow_retry(&mut self) {
+        self.window_slots = self.window_slots.max(self.used_slots + 1);
     }
 
     /// Cuts the window to twice its use since the last call. Call it once per election timeout.
@@ -158,15 +157,19 @@ fn times(time: Duration, count: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn admission() -> Admission {
-        Admission::new(2000 * MS)
+        Admission::new(100 * MS)
+    }
+
+    impl Admission {
+        fn admits(&self, load: Load, len: usize, time_left: Duration) -> bool {
+            self.has_room() && self.required_time(load, len) <= time_left
+        }
     }
 
     fn load(unapplied_entries: u64, apply_time: Duration) -> Load {
@@ -225,15 +228,6 @@ mod tests {
     }
 
     #[test]
-    fn commands_in_progress_take_an_eighth_of_an_election_timeout_to_apply() {
-        for (apply_time, expected) in [(5 * MS, 50), (50 * MS, 5), (500 * MS, 2)] {
-            let mut admission = admission();
-            let rounds = [(); 5].map(|()| round(&mut admission, 1, apply_time));
-            assert_eq!(rounds[4], expected);
-        }
-    }
-
-    #[test]
     fn command_waits_unless_the_work_ahead_ends_well_before_its_deadline() {
         let mut admission = admission();
         assert!(admission.admits(load(100, 5 * MS), 1, 1500 * MS));
@@ -276,98 +270,5 @@ mod tests {
         admission.begin(len);
         assert!(admission.admits(load(1, MS), 1, TIMEOUT));
         assert!(!admission.admits(load(1, MS), len, TIMEOUT));
-    }
-
-    /// The reason for the latency of a simulated command.
-    #[derive(Clone, Copy)]
-    enum Link {
-        /// Any number of commands can overlap.
-        Long,
-        /// Each command waits for the earlier ones.
-        Slow,
-    }
-
-    /// A simulated command that has not begun.
-    struct Waiting {
-        deadline: Duration,
-        withdrawal: Duration,
-    }
-
-    impl Waiting {
-        fn new(now: Duration, deadline: Duration) -> Waiting {
-            Waiting {
-                deadline,
-                withdrawal: now + (deadline - now) / 2,
-            }
-        }
-    }
-
-    /// Lets 32 callers repeat commands of 205 ms for 10 s, after a single one on an idle node.
-    /// Returns the successes, and asserts that no command ends after its deadline.
-    fn simulate(link: Link, timeout: Duration) -> u64 {
-        let latency = 205 * MS;
-        let mut admission = admission();
-        let alone = admission.begin(1);
-        succeed(&mut admission, alone, latency);
-
-        let mut waiting = VecDeque::new();
-        let mut begun = VecDeque::new();
-        let mut successes = 0;
-
-        for now in (0..10_000).map(|millis| millis * MS) {
-            while let Some(&(command, since, end)) = begun.front()
-                && end <= now
-            {
-                begun.pop_front();
-                succeed(&mut admission, command, now - since);
-                successes += 1;
-            }
-
-            // A caller withdraws its command after half of its time, and queues it again.
-            let (overdue, patient) = waiting
-                .into_iter()
-                .partition(|command: &Waiting| command.withdrawal <= now);
-            waiting = patient;
-            for command in overdue {
-                if now + 100 * MS < command.deadline {
-                    waiting.push_back(Waiting::new(now, command.deadline));
-                }
-            }
-            while waiting.len() + begun.len() < 32 {
-                waiting.push_back(Waiting::new(now, now + timeout));
-            }
-
-            while let Some(&Waiting { deadline, .. }) = waiting.front()
-                && admission.admits(load(0, Duration::ZERO), 1, deadline - now)
-            {
-                let end = match (link, begun.back()) {
-                    (Link::Slow, Some(&(_, _, last_end))) => last_end + latency,
-                    _ => now + latency,
-                };
-
-                assert!(end <= deadline);
-                waiting.pop_front();
-                begun.push_back((admission.begin(1), now, end));
-            }
-        }
-        successes
-    }
-
-    /// Regression: one command ran at a time, so no success could correct the estimate.
-    #[test]
-    fn commands_overlap_on_a_long_link_with_a_timeout_of_five_round_trips() {
-        let impatient = simulate(Link::Long, 1000 * MS);
-        let patient = simulate(Link::Long, 2000 * MS);
-
-        println!("{impatient} successes against {patient}");
-        assert!(patient >= 1400);
-        assert!(10 * impatient >= 9 * patient);
-    }
-
-    #[test]
-    fn slow_link_stays_busy_and_delays_no_command_beyond_its_deadline() {
-        for timeout in [1000 * MS, 2000 * MS, 5000 * MS] {
-            assert_eq!(simulate(Link::Slow, timeout), 48);
-        }
     }
 }

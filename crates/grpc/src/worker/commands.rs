@@ -1,41 +1,33 @@
-//! The commands of this node's callers, from their wait for [admission](super::admission) to their
+//! The commands of this node's callers, from their wait in the [queue](super::queue) to their
 //! outcomes.
 
-use std::collections::{HashMap, VecDeque};
-use std::ops::ControlFlow;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use raft_rocks_node::{Outcome, RequestId};
+use raft_rocks_node::{ErrorKind as NodeKind, Outcome, RequestId};
 
-use super::admission::{Admission, Admitted, Load};
+use super::admission::Load;
+use super::queue::{Begun, Limits, Queue};
 use super::requests::{check_leads, failure, refuse};
 use super::timed::TimedNode;
 use crate::error::{Error, Result};
 use crate::machine::{Applied, Machine};
-use crate::mailbox::{AnyOutput, Proposal, Reply, Route};
+use crate::mailbox::{Proposal, Route};
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::shared::Shared;
 
 /// The least time between two warnings about a slow machine.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// The part of an election timeout from which the machine's work explains why commands wait.
+const SLOW_WORK_DIVISOR: u32 = 8;
 
-/// A command that the node has accepted.
-struct Begun {
-    admitted: Admitted,
-    since: Instant,
-    reply: Reply<AnyOutput>,
-}
-
-/// Invariants:
-/// 1. Commands begin in the order of their arrival, and only with their [claim](Proposal::claim).
-/// 2. `admission` counts exactly the commands in `begun`.
+/// Invariant: this thread holds the [claim](Proposal::claim) of each command in `begun`, and of no
+/// command in the queue. A caller can thus withdraw exactly the commands that have had no effect.
 pub(super) struct Commands {
     shared: Arc<Shared>,
-    waiting: VecDeque<Proposal>,
-    begun: HashMap<RequestId, Begun>,
-    admission: Admission,
+    queue: Queue<Proposal>,
+    begun: HashMap<RequestId, Begun<Proposal>>,
     ticks: usize,
     slow_machine: RateLimitedLog,
 }
@@ -44,31 +36,28 @@ impl Commands {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
         Commands {
             shared: Arc::clone(shared),
-            waiting: VecDeque::new(),
+            queue: Queue::new(shared.options.tick),
             begun: HashMap::new(),
-            admission: Admission::new(shared.options.election_timeout()),
             ticks: 0,
             slow_machine: RateLimitedLog::new(WARNING_INTERVAL),
         }
     }
 
     pub(super) fn push(&mut self, proposal: Proposal) {
-        self.waiting.push_back(proposal);
-    }
-
-    /// Returns whether the oldest waiting command is admitted.
-    pub(super) fn can_begin(&self, node: &TimedNode<impl Machine>) -> bool {
-        !self.waiting.is_empty() && self.admits_oldest(load(node), Instant::now())
-    }
-
-    fn admits_oldest(&self, load: Load, now: Instant) -> bool {
-        let Some(oldest) = self.waiting.front() else {
-            return false;
+        let limits = Limits {
+            len: proposal.command.len(),
+            halftime: proposal.halftime,
+            deadline: proposal.deadline,
         };
+        self.queue.push(proposal, limits);
+    }
 
-        // The deadline of an abandoned command must not hold up the later ones.
-        let time_left = oldest.deadline.saturating_duration_since(now);
-        oldest.reply.is_abandoned() || self.admission.admits(load, oldest.command.len(), time_left)
+    /// Returns when a waiting command may begin, unless that depends on another event.
+    pub(super) fn next_begin(&self, node: &TimedNode<impl Machine>) -> Option<Instant> {
+        if self.queue.is_empty() {
+            return None;
+        }
+        self.queue.next_begin(load(node), Instant::now())
     }
 
     /// Proposes the admitted commands, at most until `deadline`. Returns only the errors that have
@@ -78,28 +67,20 @@ impl Commands {
         node: &mut TimedNode<impl Machine>,
         deadline: Instant,
     ) -> Result<()> {
-        if self.waiting.is_empty() {
+        if self.queue.is_empty() {
             return Ok(());
         }
 
         let load = load(node);
         let mut now = Instant::now();
         while now < deadline
-            && self.admits_oldest(load, now)
-            && let Some(proposal) = self.waiting.pop_front()
+            && let Some(begun) = self.queue.begin(load, now)
         {
-            if proposal.reply.is_abandoned() || !proposal.claim.take() {
-                continue;
-            }
-
-            // A busy node would refuse the later commands too, which would lose their order.
-            if self.begin_one(node, proposal, now)?.is_break() {
-                break;
-            }
+            self.begin_one(node, begun, now)?;
             now = Instant::now();
         }
 
-        if !self.waiting.is_empty() {
+        if !self.queue.is_empty() {
             self.warn_if_machine_is_slow(load);
             self.refuse_if_draining();
         }
@@ -107,14 +88,15 @@ impl Commands {
     }
 
     fn warn_if_machine_is_slow(&self, load: Load) {
-        if self.admission.is_machine_slow(load) {
+        let options = &self.shared.options;
+        if load.work(self.begun.len() as u64) >= options.election_timeout() / SLOW_WORK_DIVISOR {
             self.slow_machine.warn(|| {
                 format!(
                     "the node at {} is overloaded: apply takes {:.1?} per command, and {} commands \
                      wait; send fewer commands, or make apply faster",
-                    self.shared.options.address,
+                    options.address,
                     load.apply_time,
-                    self.waiting.len()
+                    self.queue.len()
                 )
             });
         }
@@ -127,48 +109,41 @@ impl Commands {
             return;
         }
 
-        for proposal in self.waiting.drain(..) {
+        for proposal in self.queue.remove(|_| true) {
             let error = self.shared.takes_no_commands("it is about to stop");
             proposal.reply.send(Err(error));
         }
     }
 
-    /// Proposes or refuses a command. Returns `Break` if the node takes none for now.
+    /// Proposes a command, unless its caller has given up.
     fn begin_one(
         &mut self,
         node: &mut TimedNode<impl Machine>,
-        proposal: Proposal,
-        since: Instant,
-    ) -> Result<ControlFlow<()>> {
-        let len = proposal.command.len();
-        let reply = proposal.reply;
+        begun: Begun<Proposal>,
+        now: Instant,
+    ) -> Result<()> {
+        let proposal = &begun.queued.command;
+        if proposal.reply.is_abandoned() || !proposal.claim.take() {
+            self.queue.end(begun);
+            return Ok(());
+        }
 
-        match self.propose(node, proposal.command, proposal.route) {
+        match self.propose(node, proposal) {
             Ok(request) => {
-                let admitted = self.admission.begin(len);
-                let begun = Begun {
-                    admitted,
-                    since,
-                    reply,
-                };
                 self.begun.insert(request, begun);
             }
-            Err(error) if error.is_retryable() => {
-                refuse(reply, error)?;
-                return Ok(ControlFlow::Break(()));
-            }
-            Err(error) => refuse(reply, error)?,
+            Err(error) if is_busy(&error) => self.put_back(begun, error, now),
+            Err(error) => refuse(self.queue.end(begun).reply, error)?,
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(())
     }
 
     fn propose(
         &self,
         node: &mut TimedNode<impl Machine>,
-        command: Bytes,
-        route: Route,
+        proposal: &Proposal,
     ) -> Result<RequestId> {
-        match route {
+        match proposal.route {
             Route::Forward => {}
             Route::Redirect => check_leads(&self.shared, node)?,
             Route::InTerm(term) if node.leading_term() == Some(term) => {}
@@ -178,14 +153,21 @@ impl Commands {
         if let Some(reason) = &*self.shared.intake.rival.lock() {
             return Err(self.shared.takes_no_commands(reason));
         }
-        Ok(node.propose(command)?)
+        Ok(node.propose(proposal.command.clone())?)
+    }
+
+    /// Lets a command that was refused as busy wait again.
+    fn put_back(&mut self, begun: Begun<Proposal>, refusal: Error, now: Instant) {
+        self.shared.mailbox.record_refusal(refusal);
+        begun.queued.command.claim.release();
+        self.queue.put_back(begun, now);
     }
 
     pub(super) fn has_begun(&self, request: RequestId) -> bool {
         self.begun.contains_key(&request)
     }
 
-    /// Responds to the caller of a command that has ended at `now`.
+    /// Handles the outcome of a command that has ended at `now`.
     pub(super) fn end<T: Send + 'static>(
         &mut self,
         request: RequestId,
@@ -195,15 +177,16 @@ impl Commands {
         let Some(begun) = self.begun.remove(&request) else {
             return;
         };
-        self.admission.end(begun.admitted);
 
         match outcome {
             Outcome::Applied(applied) => {
-                self.admission
-                    .record_success(begun.admitted, now - begun.since);
-                begun.reply.send(Ok(Box::new(applied)));
+                let proposal = self.queue.succeed(begun, now);
+                proposal.reply.send(Ok(Box::new(applied)));
             }
-            outcome => begun.reply.send(Err(failure(outcome))),
+            Outcome::Refused(ref refusal) if refusal.kind() == NodeKind::Busy => {
+                self.put_back(begun, failure(outcome), now);
+            }
+            outcome => self.queue.end(begun).reply.send(Err(failure(outcome))),
         }
     }
 
@@ -212,12 +195,16 @@ impl Commands {
         self.ticks += 1;
         if self.ticks >= self.shared.options.node.raft.election_tick {
             self.ticks = 0;
-            self.admission.shrink();
+            self.queue.shrink();
         }
 
-        self.waiting
-            .retain(|proposal| !proposal.reply.is_abandoned());
+        self.queue.remove(|proposal| proposal.reply.is_abandoned());
     }
+}
+
+fn is_busy(error: &Error) -> bool {
+    let cause = error.node_error();
+    cause.is_some_and(|cause| cause.kind() == NodeKind::Busy)
 }
 
 fn load(node: &TimedNode<impl Machine>) -> Load {

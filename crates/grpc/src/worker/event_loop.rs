@@ -88,14 +88,13 @@ impl<M: Machine> EventLoop<M> {
             self.requests
                 .run_queries(&self.node, Instant::now() + TIME_SLICE);
 
-            let has_work = self.node.is_paused()
-                || self.requests.has_queries()
-                || self.commands.can_begin(&self.node);
-            next_step = if has_work {
+            next_step = if self.node.is_paused() || self.requests.has_queries() {
                 Instant::now()
             } else {
                 let next_commit = self.peers.commit_delay.next_due();
-                next_tick.min(next_commit.unwrap_or(next_tick))
+                let next_command = self.commands.next_begin(&self.node);
+                let times = next_commit.into_iter().chain(next_command);
+                times.fold(next_tick, Instant::min)
             };
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_rocks_grpc::{Consistency, ErrorKind, Node, Result};
 use raft_rocks_node::{Context, MachineResult, RowMachine};
+use raft_rocks_testkit::DEADLINE;
 use tokio::task::JoinSet;
 
 use crate::cluster::{customize, prepared_of, wait_for};
@@ -192,4 +193,34 @@ async fn shutdown_under_overload_leaves_no_outcome_unknown() {
 
     let results = Results::of(calls).await;
     assert_eq!(results.unknown, 0, "{results:?}");
+}
+
+/// The commands take long enough to throttle the leader, and fit well in their timeout. A command
+/// that the leader refuses is overtaken only by those that are already on their way, and not by
+/// the whole queue.
+#[tokio::test]
+async fn command_keeps_its_place_while_the_leader_is_throttled() {
+    const COMMANDS: usize = 200;
+    for caller in [1, 2] {
+        let mut cluster = prepared_of::<Slow>(3);
+        customize(&mut cluster, |options| {
+            options.tick(Duration::from_millis(100))
+        });
+        let cluster = cluster.formed().await;
+        let node = cluster.node(caller).with_timeout(DEADLINE);
+
+        let calls = Vec::from_iter((0..COMMANDS).map(|_| begin(node.propose_with_index([20]))));
+        let mut indexes = Vec::new();
+        for call in calls {
+            indexes.push(call.await.unwrap().index);
+        }
+
+        for (position, index) in indexes.iter().enumerate() {
+            let overtakers = indexes[position..].iter().filter(|later| *later < index);
+            assert!(
+                overtakers.count() < COMMANDS / 2,
+                "node {caller}: {indexes:?}"
+            );
+        }
+    }
 }
