@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{Process, Signal, free_address};
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -101,9 +102,18 @@ impl Cluster {
     /// Starts the initial voters. Returns the leader, and the followers in the order of their
     /// numbers.
     pub fn start(&self) -> Result<(Node, Vec<Node>)> {
+        self.start_on(&[])
+    }
+
+    /// Like `start`, with the stores of the last voters on `disks`.
+    pub fn start_on(&self, disks: &[Disk]) -> Result<(Node, Vec<Node>)> {
+        let voters = self.load.initial_voters(self.sizes);
         let mut nodes = Vec::new();
-        for number in 1..=self.load.initial_voters() {
-            let settings = self.settings(number, nodes.first())?;
+        for number in 1..=voters {
+            let mut settings = self.settings(number, nodes.first())?;
+            if let Some(disk) = disks.get((voters - number) as usize) {
+                settings.dir = disk.store();
+            }
             nodes.push(Node::start(&self.program, settings)?);
         }
 

@@ -18,7 +18,11 @@ pub const WORK_TIME: Duration = Duration::from_secs(600);
 /// The number of the slow member.
 pub const SLOW_NUMBER: u64 = 3;
 /// The size of the command of a writer, which is one row.
-pub const COMMAND_BYTES: usize = 128;
+const COMMAND_BYTES: usize = 128;
+/// The same in the load with full disks.
+pub const LARGE_COMMAND_BYTES: usize = 64 << 10;
+/// The writers that are spread over all nodes.
+const SPREAD_WRITERS: u64 = 160;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ValueEnum)]
 pub enum Load {
@@ -59,6 +63,14 @@ pub enum Load {
     BacklogLeader,
     /// The same, but the fast follower is killed, and the writers are at the leader
     BacklogFollower,
+    /// 64 writers at a leader whose followers have slow machines
+    Throttled,
+    /// 160 writers spread over nodes that all have slow machines
+    Spread,
+    /// The same, but the leader's machine is twice as fast
+    SpreadFastLeader,
+    /// Slow followers next to followers with full disks, and a kill of the leader (needs root)
+    FullDisks,
 }
 
 /// The kinds of loads, each of which has its own steps and its own table.
@@ -67,6 +79,8 @@ pub enum Scenario {
     Requests,
     CatchUp,
     Backlog,
+    Shares,
+    FullDisks,
 }
 
 /// The sizes of the loads.
@@ -91,7 +105,10 @@ pub struct Sizes {
     /// The writes that it misses, each of one row.
     #[arg(long, default_value_t = 40_000)]
     pub missed_writes: u64,
-    /// The time in which the backlog of a slow member grows.
+    /// The voters of the loads throttled, spread, spread-fast-leader and full-disks.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(3..=9))]
+    pub voters: u64,
+    /// The time for which writers overload a slow machine.
     #[arg(long, default_value_t = 30)]
     pub backlog_seconds: u64,
     /// The time from the kill to the end of such a run. The default exceeds a request's timeout.
@@ -111,12 +128,18 @@ impl Load {
         match self {
             Load::Join | Load::Return => Scenario::CatchUp,
             Load::BacklogLeader | Load::BacklogFollower => Scenario::Backlog,
+            Load::Throttled | Load::Spread | Load::SpreadFastLeader => Scenario::Shares,
+            Load::FullDisks => Scenario::FullDisks,
             _ => Scenario::Requests,
         }
     }
 
-    pub fn initial_voters(self) -> u64 {
-        if self == Load::Failover5 { 5 } else { 3 }
+    pub fn initial_voters(self, sizes: Sizes) -> u64 {
+        match self.scenario() {
+            Scenario::Shares | Scenario::FullDisks => sizes.voters,
+            _ if self == Load::Failover5 => 5,
+            _ => 3,
+        }
     }
 
     pub fn clients(self, sizes: Sizes) -> Clients {
@@ -125,7 +148,12 @@ impl Load {
             | Load::Failover5
             | Load::SilentLeader
             | Load::BacklogLeader
-            | Load::BacklogFollower => Clients::Writers(sizes.writers),
+            | Load::BacklogFollower
+            | Load::FullDisks => Clients::Writers(sizes.writers),
+            Load::Throttled => Clients::Writers(64),
+            Load::Spread | Load::SpreadFastLeader => {
+                Clients::Writers((SPREAD_WRITERS / sizes.voters) as usize)
+            }
             Load::Join | Load::Return => Clients::Writers(0),
             Load::Follower1 | Load::Leader1 => Clients::Writers(1),
             Load::Follower16 => Clients::Writers(16),
@@ -179,22 +207,26 @@ pub struct Settings {
 impl Settings {
     /// Returns the number of voters with which the cluster is complete for this node.
     pub fn voters(&self) -> u64 {
-        self.load.initial_voters().max(self.number)
+        self.load.initial_voters(self.sizes).max(self.number)
     }
 
     pub fn row_bytes(&self) -> usize {
         match self.load.scenario() {
             Scenario::CatchUp => self.sizes.row_bytes as usize,
-            Scenario::Requests | Scenario::Backlog => COMMAND_BYTES,
+            Scenario::FullDisks => LARGE_COMMAND_BYTES,
+            Scenario::Requests | Scenario::Backlog | Scenario::Shares => COMMAND_BYTES,
         }
     }
 
     pub fn apply_time(&self) -> Duration {
-        match self.load.scenario() {
-            Scenario::Backlog if self.number == SLOW_NUMBER => 2 * SLOW_APPLY,
-            Scenario::Backlog => SLOW_APPLY,
-            Scenario::Requests | Scenario::CatchUp => Duration::ZERO,
-        }
+        let is_slow = match self.load.scenario() {
+            Scenario::Requests | Scenario::CatchUp => return Duration::ZERO,
+            Scenario::Backlog => self.number == SLOW_NUMBER,
+            Scenario::Shares => self.number > 1 || self.load == Load::Spread,
+            // The members with the higher numbers have the full disks.
+            Scenario::FullDisks => (2..=self.sizes.voters / 2 + 1).contains(&self.number),
+        };
+        if is_slow { 2 * SLOW_APPLY } else { SLOW_APPLY }
     }
 }
 
@@ -265,4 +297,10 @@ pub struct Measurement {
     /// The longest time without a success.
     pub pause: Duration,
     pub costs: Costs,
+}
+
+impl Measurement {
+    pub fn per_second(&self) -> f64 {
+        self.successes as f64 / self.time.as_secs_f64()
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each run of a `load` gets a new `cluster` of processes on loopback, with their stores in memory.
 //! Each process is this program as a `node`, and the clients are tasks in one of them. The steps of
-//! a run are in `scenarios`, and the `report` has the medians of the runs.
+//! a run are in `scenarios` and `overloads`, and the `report` has the medians of the runs.
 #![cfg_attr(
     target_os = "linux",
     expect(
@@ -17,6 +17,8 @@ mod cluster;
 mod load;
 #[cfg(target_os = "linux")]
 mod node;
+#[cfg(target_os = "linux")]
+mod overloads;
 #[cfg(target_os = "linux")]
 mod report;
 #[cfg(target_os = "linux")]

@@ -16,9 +16,7 @@ use tokio::runtime::{Builder, Handle};
 
 use self::rows::{FAMILY, Values};
 use crate::Result;
-use crate::load::{
-    COMMAND_BYTES, Clients, Costs, Indexes, Measurement, Order, Settings, Usage, WORK_TIME,
-};
+use crate::load::{Clients, Costs, Indexes, Measurement, Order, Settings, Usage, WORK_TIME};
 
 /// With this many keys, the rows take 16 MiB.
 const KEYS: u64 = 1 << 17;
@@ -38,6 +36,7 @@ pub fn serve(settings: Settings) -> Result<()> {
         .build()?;
     let host = Arc::new(Host {
         node: runtime.block_on(start(&settings))?,
+        command_bytes: settings.row_bytes(),
         results: Mutex::default(),
     });
 
@@ -109,6 +108,7 @@ async fn start(settings: &Settings) -> Result<Node<Values>> {
 /// A node, and the results of its clients since the start of the measurement.
 struct Host {
     node: Node<Values>,
+    command_bytes: usize,
     results: Mutex<Results>,
 }
 
@@ -178,13 +178,12 @@ impl Host {
 
     async fn write(&self, begin: Instant) {
         let key = fastrand::u64(..KEYS);
-        let mut value = [0; COMMAND_BYTES - size_of::<u64>()];
-        fastrand::fill(&mut value);
+        let mut command = vec![0; self.command_bytes];
+        let (key_bytes, value) = command.split_at_mut(size_of::<u64>());
+        key_bytes.copy_from_slice(&key.to_be_bytes());
+        fastrand::fill(value);
 
-        let result = self
-            .node
-            .propose([&key.to_be_bytes()[..], &value].concat())
-            .await;
+        let result = self.node.propose(command).await;
 
         let mut results = self.results.lock();
         match result {

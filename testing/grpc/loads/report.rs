@@ -10,6 +10,7 @@ use self::Summary::{Max, Median, Sum};
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::load::{Load, Measurement, Scenario, Sizes};
+use crate::overloads::{self, FullDisks, Shares};
 use crate::scenarios::{self, CatchUp, Recovery};
 
 /// Measures the gRPC runtime, and prints the medians of the runs.
@@ -18,13 +19,13 @@ use crate::scenarios::{self, CatchUp, Recovery};
 /// request.
 #[derive(Parser)]
 pub struct Arguments {
-    /// The loads [default: all].
+    /// The loads [default: all but full-disks].
     loads: Vec<Load>,
     /// Another build of this program, which takes turns with this one. It must know the loads.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
-    /// The runs of each load, each on a new cluster [default: 3, but 1 for a join, a return and a
-    /// backlog].
+    /// The runs of each load, each on a new cluster [default: 3, but 1 for a join, a return and the
+    /// loads with slow machines].
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     runs: Option<u32>,
     #[command(flatten)]
@@ -63,9 +64,7 @@ const REQUESTS: Table<Measurement> = Table {
     measure: scenarios::requests,
     default_runs: 3,
     columns: &[
-        ("per second", Median, |run| {
-            run.successes as f64 / run.time.as_secs_f64()
-        }),
+        ("per second", Median, Measurement::per_second),
         ("p50, ms", Median, |run| millis(run.p50)),
         ("p99, ms", Median, |run| millis(run.p99)),
         ("pause, ms", Median, |run| millis(run.pause)),
@@ -116,10 +115,39 @@ const BACKLOGS: Table<Recovery> = Table {
     ],
 };
 
+const SHARES: Table<Shares> = Table {
+    measure: overloads::shares,
+    default_runs: 1,
+    columns: &[
+        ("per second", Median, Shares::per_second),
+        ("least share", Median, Shares::least_share),
+        ("highest p99, ms", Median, |run| {
+            millis(run.nodes().map(|node| node.p99).max().unwrap_or_default())
+        }),
+        ("all failures", Sum, |run| {
+            run.nodes().map(|node| node.failures as f64).sum()
+        }),
+    ],
+};
+
+const FULL_DISKS: Table<FullDisks> = Table {
+    measure: overloads::full_disks,
+    default_runs: 1,
+    columns: &[
+        ("per second", Median, |run| run.load.per_second()),
+        ("backlog, MiB", Median, |run| mib(run.backlog_bytes)),
+        ("pause, ms", Median, |run| millis(run.after_kill.pause)),
+        ("all failures", Sum, |run| {
+            (run.load.failures + run.after_kill.failures) as f64
+        }),
+    ],
+};
+
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let mut loads = arguments.loads.as_slice();
+    let mut loads = arguments.loads.clone();
     if loads.is_empty() {
-        loads = Load::value_variants();
+        loads = Load::value_variants().to_vec();
+        loads.retain(|load| *load != Load::FullDisks);
     }
 
     let of_scenario = |scenario| {
@@ -128,7 +156,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     REQUESTS.print(arguments, &of_scenario(Scenario::Requests))?;
     CATCH_UPS.print(arguments, &of_scenario(Scenario::CatchUp))?;
-    BACKLOGS.print(arguments, &of_scenario(Scenario::Backlog))
+    BACKLOGS.print(arguments, &of_scenario(Scenario::Backlog))?;
+    SHARES.print(arguments, &of_scenario(Scenario::Shares))?;
+    FULL_DISKS.print(arguments, &of_scenario(Scenario::FullDisks))
 }
 
 impl<Run> Table<Run> {
@@ -183,7 +213,7 @@ impl<Run> Table<Run> {
     }
 
     fn print_row(&self, load: &str, build: &str, cells: impl Iterator<Item = String>) {
-        let mut row = format!("{load:18}{build:9}");
+        let mut row = format!("{load:20}{build:9}");
         for (cell, (heading, ..)) in cells.zip(self.columns) {
             let width = heading.len().max(9);
             row += &format!("  {cell:>width$}");

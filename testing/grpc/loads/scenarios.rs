@@ -52,7 +52,7 @@ pub fn requests(cluster: &Cluster) -> Result<Measurement> {
     Ok(total)
 }
 
-fn check_outputs(measurement: &Measurement) -> Result<()> {
+pub fn check_outputs(measurement: &Measurement) -> Result<()> {
     if measurement.wrong_outputs > 0 {
         return Err("a client has got the output of another command".into());
     }
@@ -90,7 +90,10 @@ pub fn catch_up(cluster: &Cluster) -> Result<CatchUp> {
         leader.ask::<()>(&Order::Overwrite)?;
         settings
     } else {
-        cluster.settings(cluster.load.initial_voters() + 1, Some(&leader))?
+        cluster.settings(
+            cluster.load.initial_voters(cluster.sizes) + 1,
+            Some(&leader),
+        )?
     };
     let leader_before = leader.ask(&Order::Settle)?;
     let first_index = leader.ask::<Indexes>(&Order::ShowIndexes)?.first;

@@ -78,3 +78,13 @@ fn both_kills_next_to_a_slow_member_have_a_row() {
     let lens = Vec::from_iter(rows.iter().map(Vec::len));
     assert_eq!(lens, [8, 8], "{rows:?}");
 }
+
+#[test]
+fn each_node_with_writers_has_a_share_of_a_slow_group() {
+    let rows = table(&["--backlog-seconds=3", "throttled", "spread"]);
+
+    assert_eq!(rows.len(), 2);
+    for row in &rows {
+        assert!(row[3].parse::<f64>().unwrap() > 0.0, "{rows:?}");
+    }
+}
