@@ -24,8 +24,9 @@ pub struct Server {
     pub process: Process,
     /// The data directory. The log of the process is next to it.
     pub dir: PathBuf,
+    /// The program that the next restart runs.
+    pub program: PathBuf,
     endpoints: Endpoints,
-    program: PathBuf,
     flags: Vec<String>,
 }
 
@@ -47,8 +48,8 @@ impl Server {
         let mut server = Server {
             process: spawn(program, dir, &flags),
             dir: dir.to_owned(),
-            endpoints: Endpoints { redis, peer, http },
             program: program.to_owned(),
+            endpoints: Endpoints { redis, peer, http },
             flags,
         };
         server.wait_until_listening();

@@ -13,3 +13,4 @@ mod http;
 mod limits;
 mod page;
 mod program;
+mod upgrade;
