@@ -14,6 +14,9 @@
 //! A silent member that is given up may still find its entries when it returns, because the rule
 //! for the length of the log [spares them](crate::space::retention) while a snapshot would cost
 //! more. The leader promises nothing then: they are the first to go if disk space is short.
+//! Nothing is spared for a member that probably needs a snapshot anyway: one that has not
+//! acknowledged its snapshot, or a *newcomer*, which this leader has added and which has
+//! acknowledged nothing. Until a newcomer responds, the leader keeps no entries for it at all.
 //!
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
 //! snapshot follows a back-off, which doubles each time. The back-off ends early if the member
@@ -64,6 +67,10 @@ pub(super) struct CatchUp {
     phase: Phase,
     /// The ticks since the member's last response, or else since the creation of this record.
     silent_ticks: usize,
+    has_responded: bool,
+    /// Whether the member was a newcomer or had an unacknowledged snapshot at the last tick. The
+    /// next index of raft-rs is then only a guess.
+    needs_snapshot: bool,
     /// The limit of the silence during a restore, in election timeouts.
     restore_elections: usize,
     /// The next back-off in election timeouts, or `None` if the member has not been sent a snapshot
@@ -77,6 +84,8 @@ impl CatchUp {
             id,
             phase: Phase::Kept,
             silent_ticks: 0,
+            has_responded: false,
+            needs_snapshot: false,
             restore_elections: RESTORE_ELECTIONS,
             next_backoff: None,
         }
@@ -85,19 +94,22 @@ impl CatchUp {
     /// Returns the index of the first entry that the leader keeps for the member, or `None` if it
     /// keeps no entries for it.
     pub(super) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
-        if self.phase != Phase::Kept {
+        if !self.keeps_entries() {
             return None;
         }
         self.first_missing_index(raft)
+    }
+
+    fn keeps_entries(&self) -> bool {
+        self.phase == Phase::Kept && (self.has_responded || !self.needs_snapshot)
     }
 
     /// Returns the index of the first entry that a silent member lacks, if the entries in the log
     /// are enough for its return. It does so well before the member is given up, so that no
     /// compaction falls between this index and [`needed_index`](Self::needed_index).
     pub(super) fn missed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
-        let progress = raft.prs().get(self.id)?;
         let is_silent = self.silent_ticks >= raft.election_timeout();
-        if !is_silent || progress.state == ProgressState::Snapshot {
+        if !is_silent || self.needs_snapshot {
             return None;
         }
         self.first_missing_index(raft)
@@ -125,6 +137,7 @@ impl CatchUp {
     /// Records a response, after which the leader keeps entries for a silent member again.
     pub(super) fn record_response(&mut self) {
         self.silent_ticks = 0;
+        self.has_responded = true;
 
         if let Phase::Silent { was_restoring } = self.phase {
             self.phase = Phase::Kept;
@@ -160,7 +173,7 @@ impl CatchUp {
         let Some(progress) = raft.mut_prs().get_mut(self.id) else {
             return;
         };
-        if self.phase != Phase::Kept || !deleted.contains(&next_index(progress)) {
+        if !self.keeps_entries() || !deleted.contains(&next_index(progress)) {
             return;
         }
 
@@ -194,6 +207,9 @@ impl CatchUp {
         snapshots: &mut SnapshotSender,
     ) {
         self.silent_ticks += 1;
+        if let Some(progress) = raw.raft.prs().get(self.id) {
+            self.needs_snapshot = snapshots.is_active(progress) || is_newcomer(&raw.raft, progress);
+        }
 
         match &mut self.phase {
             Phase::Kept => self.give_up_if_silent(&raw.raft, snapshots),
@@ -233,6 +249,17 @@ impl CatchUp {
             raw.report_snapshot(self.id, SnapshotStatus::Failure);
         }
     }
+}
+
+/// Returns whether this leader has added the member, which has acknowledged nothing since.
+///
+/// A matched index of 0 does not suffice, because each election resets it. But raft-rs then probes
+/// at the last entry of the earlier terms, and after an addition at an entry of the present one.
+fn is_newcomer<S: Storage>(raft: &Raft<S>, progress: &Progress) -> bool {
+    let probed_index = progress.next_idx.saturating_sub(1);
+    progress.matched == 0
+        && progress.state == ProgressState::Probe
+        && raft.raft_log.match_term(probed_index, raft.term)
 }
 
 /// Returns the index of the next entry that raft-rs will send.

@@ -96,6 +96,104 @@ fn member_that_never_returns_costs_a_log_of_the_size_of_the_state() {
     }
 }
 
+/// Returns three voters with a state of 100 MiB, whose leader has just added the learner 4.
+fn with_new_learner(prepare: impl FnOnce(&mut Cluster)) -> Cluster {
+    let mut cluster = Cluster::with(3, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
+    cluster.run(1, mib_per_second(4));
+    prepare(&mut cluster);
+    cluster.change(AddLearnerNode, 4);
+    cluster
+}
+
+/// Writes 80 MiB, and asserts that the leader's log stays within twice `kept_bytes`. Then starts the
+/// absent member, which must catch up with one snapshot.
+#[track_caller]
+fn assert_released(cluster: &mut Cluster, id: u64) {
+    for _ in 0..20 {
+        cluster.run(1, mib_per_second(4));
+        let log_mib = cluster.node(1).storage().log_range().count() / 16;
+        assert!(log_mib <= 32, "the log has {log_mib} MiB");
+    }
+
+    cluster.lose(|_| false);
+    cluster.take_traffic(id);
+    let has_store = cluster.dir(id).exists();
+    let start = if has_store { Node::restart } else { Node::join };
+    cluster.start(id, start).unwrap();
+    cluster.wait_until(|cluster| cluster.count(id) == cluster.count(1));
+    assert!(cluster.take_traffic(id).snapshot_bytes < scaled(150 * MIB));
+}
+
+/// Regression: the leader kept a log of the size of the state for it.
+#[test]
+fn log_is_not_kept_for_a_learner_that_has_never_run() {
+    let mut cluster = with_new_learner(|_| {});
+
+    assert_released(&mut cluster, 4);
+}
+
+#[test]
+fn log_is_not_kept_for_a_learner_that_has_answered_only_heartbeats() {
+    let mut cluster = with_new_learner(|cluster| {
+        cluster.start(4, Node::join).unwrap();
+        cluster.lose(|envelope| {
+            envelope.to() == 4 && envelope.kind() != Some(MessageType::MsgHeartbeat)
+        });
+    });
+    assert!(cluster.follower(4).is_live);
+
+    cluster.stop(4);
+    cluster.wait_seconds(20);
+
+    assert_released(&mut cluster, 4);
+}
+
+/// Regression: the leader took the abandoned snapshot for delivered, and spared the whole log.
+#[test]
+fn log_is_not_kept_for_a_learner_that_has_died_during_its_first_snapshot() {
+    let mut cluster = with_new_learner(|cluster| {
+        cluster.start(4, Node::join).unwrap();
+        cluster.lose(Inspect::is_chunk);
+    });
+    cluster.wait_until(|cluster| cluster.follower(4).awaits_snapshot);
+
+    cluster.stop(4);
+    cluster.wait_seconds(20);
+
+    assert_released(&mut cluster, 4);
+}
+
+#[test]
+fn log_is_not_kept_for_a_voter_that_has_died_during_a_snapshot() {
+    let mut cluster = Cluster::with(3, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
+    cluster.stop(3);
+    cluster.wait_seconds(20);
+    cluster.run(35, mib_per_second(4));
+    cluster.lose(Inspect::is_chunk);
+    cluster.start(3, Node::restart).unwrap();
+    cluster.wait_until(|cluster| cluster.follower(3).awaits_snapshot);
+
+    cluster.stop(3);
+    cluster.wait_seconds(20);
+
+    assert_released(&mut cluster, 3);
+}
+
+#[test]
+fn added_learner_that_has_caught_up_gets_no_snapshot_after_a_long_absence() {
+    let mut cluster = with_new_learner(|cluster| cluster.start(4, Node::join).unwrap());
+    cluster.wait_until(|cluster| cluster.follower(4).is_caught_up);
+    cluster.take_traffic(4);
+
+    cluster.stop(4);
+    cluster.wait_seconds(20);
+    cluster.run(10, mib_per_second(4));
+    cluster.start(4, Node::restart).unwrap();
+    cluster.wait_until(|cluster| cluster.count(4) == cluster.count(1));
+
+    assert_eq!(cluster.take_traffic(4).snapshots, 0);
+}
+
 /// Lets node 2 receive a snapshot, and cuts it off before it can acknowledge that.
 fn begin_restore(cluster: &mut Cluster) {
     let restores = cluster.node(2).machine().restores;
