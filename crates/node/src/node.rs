@@ -154,7 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// A follower or a learner forwards the command to its leader, and finds the outcome in its own
     /// log, even if that leader crashes. It thus waits for its own disk, and its machine has the
-    /// command when the request ends. The leader refuses the commands of a member that is far from
+    /// command when the request ends. The leader refuses the commands of a member that has not
     /// [caught up](FollowerStatus::is_caught_up).
     ///
     /// # Errors

@@ -121,7 +121,7 @@ impl<M: StateMachine> Appender<'_, M> {
         let is_proposer_caught_up = if proposer == raft.id {
             !self.backlog.is_far_behind(raft, applied_index)
         } else {
-            self.followers.may_propose(raft, proposer)
+            self.followers.is_caught_up(raft, proposer)
         };
 
         Proposal {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_rocks_testkit::{Effort, brief_and_thorough};
 
-use crate::harness::obstacle::OBSTACLES;
+use crate::harness::obstacle::{OBSTACLES, Obstacle};
 use crate::harness::timeline::{ELECTION_TIMEOUT, MS, TICK, Timeline};
 
 const NEARBY: Duration = Duration::from_micros(250);
@@ -77,6 +77,20 @@ fn needed_slow_machine_sets_the_pace_next_to_followers_that_take_no_entries(effo
 }
 brief_and_thorough!(needed_slow_machine_sets_the_pace_next_to_followers_that_take_no_entries);
 
+/// Node 3 catches up whenever its disk has space, and could then carry far more commands than the
+/// machine of node 2 applies until the next time.
+#[test]
+fn follower_that_takes_entries_now_and_then_does_not_lift_the_throttle() {
+    let mut timeline = with_machines(&[MS, SLOW, MS], 1);
+    timeline.host(3).obstacle = Some(Obstacle::FullDiskWithGaps);
+    timeline.start_writers(1, 16);
+    let first_backlog = largest_backlog(&mut timeline, &[2], 3);
+
+    let later_backlog = largest_backlog(&mut timeline, &[2], 10);
+
+    assert!(later_backlog <= first_backlog, "{later_backlog}");
+}
+
 /// A quarter of an election timeout would be 25 MiB of these commands.
 #[test]
 fn backlog_of_large_commands_stays_within_its_bytes() {
@@ -114,7 +128,7 @@ fn member_with_a_full_backlog_leads_if_no_other_can() {
     let mut timeline = with_machines(&[SLOW / 4, SLOW, SLOW / 4], command_bytes);
     timeline.start_writers(1, 16);
     timeline.run_for(3 * ELECTION_TIMEOUT);
-    timeline.host(3).obstacle = Some(OBSTACLES[1]);
+    timeline.host(3).obstacle = Some(Obstacle::FullDisk);
     timeline.run_for(ELECTION_TIMEOUT);
     assert!(timeline.backlog(2) * command_bytes as u64 > 2 * BACKLOG_BYTES_MAX);
 
@@ -125,13 +139,17 @@ fn member_with_a_full_backlog_leads_if_no_other_can() {
     assert!(pause <= ELECTION_TIMEOUT, "{pause:?}");
 }
 
-/// Starts these numbers of writers, and returns the successes of each node in 20 s. The first burst,
-/// which meets machines of an unknown speed, is over by then.
+/// Starts these numbers of writers, and returns the successes of each node in 20 s. As in the runtime,
+/// the load begins slowly.
 fn successes_of(timeline: &mut Timeline, writers: &[u64]) -> Vec<usize> {
-    for (id, count) in (1..).zip(writers) {
-        timeline.start_writers(id, *count);
+    for id in 1..=writers.len() as u64 {
+        timeline.start_writers(id, 1);
     }
-    let warm_up = 500 * timeline.host(2).apply_time;
+    timeline.run_for(ELECTION_TIMEOUT);
+    for (id, count) in (1..).zip(writers) {
+        timeline.start_writers(id, count - 1);
+    }
+    let warm_up = 200 * timeline.host(2).apply_time;
     timeline.run_for(warm_up);
     for host in timeline.hosts.values_mut() {
         host.successes.clear();
@@ -147,7 +165,7 @@ fn successes_of(timeline: &mut Timeline, writers: &[u64]) -> Vec<usize> {
 /// Its machine is as slow as the others, or much faster.
 fn each_node_gets_its_share_of_a_slow_group(effort: Effort) {
     for &voters in effort.choose(&[5][..], &[3, 4, 5, 7]) {
-        for (leader_time, follower_time) in [(SLOW, SLOW), (MS, SLOW), (5 * SLOW, 5 * SLOW)] {
+        for (leader_time, follower_time) in [(SLOW, SLOW), (MS, SLOW), (10 * SLOW, 10 * SLOW)] {
             let mut apply_times = vec![follower_time; voters];
             apply_times[0] = leader_time;
             let mut writers = vec![16; voters];
@@ -167,9 +185,9 @@ brief_and_thorough!(each_node_gets_its_share_of_a_slow_group);
 
 #[test]
 fn share_that_a_node_does_not_use_goes_to_the_others() {
-    let mut timeline = with_machines(&[SLOW; 5], 1);
+    let mut timeline = with_machines(&[SLOW; 7], 1);
 
-    let successes = successes_of(&mut timeline, &[1, 64, 1, 1, 1]);
+    let successes = successes_of(&mut timeline, &[1, 64, 1, 1, 1, 1, 1]);
 
     assert!(successes.iter().sum::<usize>() >= 950, "{successes:?}");
     assert!(successes.iter().all(|count| *count >= 20), "{successes:?}");

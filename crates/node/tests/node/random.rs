@@ -69,7 +69,7 @@ const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds of `make test`. One of them has rows, one has pauses, and one has plain nodes.
 const BRIEF_ROUND: [u64; 4] = [1, 7, 30, 2146];
 /// The seeds of `make check`. Three of them have rows, and one has the default sizes.
-const THOROUGH_ROUND: [u64; 13] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146, 10058, 11705];
+const THOROUGH_ROUND: [u64; 14] = [1, 2, 4, 7, 11, 17, 26, 30, 36, 39, 49, 2146, 10058, 11705];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The entries that one digest covers.

@@ -88,3 +88,23 @@ impl Line {
         shares.find(|share| share.proposer == proposer)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Node 1 has asked as often as node 2, but long ago.
+    #[test]
+    fn node_that_has_stopped_asking_keeps_one_place() {
+        let mut line = Line::default();
+        (0..100).for_each(|_| line.ask(1));
+        (0..50).for_each(|_| assert!(line.deal()));
+        (0..10).for_each(|_| line.tick());
+        (0..100).for_each(|_| line.ask(2));
+
+        (0..50).for_each(|_| assert!(line.deal()));
+
+        let mut places_of = |id| (0..).take_while(|_| line.take(id)).count();
+        assert_eq!([places_of(1), places_of(2)], [1, 50]);
+    }
+}
