@@ -142,15 +142,14 @@ fn member_with_a_full_backlog_leads_if_no_other_can() {
 /// Starts these numbers of writers, and returns the successes of each node in 20 s. As in the runtime,
 /// the load begins slowly.
 fn successes_of(timeline: &mut Timeline, writers: &[u64]) -> Vec<usize> {
-    for id in 1..=writers.len() as u64 {
-        timeline.start_writers(id, 1);
+    let round_time = 2 * timeline.host(2).apply_time;
+    for round in 0..100 {
+        for (id, count) in (1..).zip(writers) {
+            timeline.start_writers(id, u64::from(round < *count));
+        }
+        timeline.run_for(round_time);
     }
-    timeline.run_for(ELECTION_TIMEOUT);
-    for (id, count) in (1..).zip(writers) {
-        timeline.start_writers(id, count - 1);
-    }
-    let warm_up = 200 * timeline.host(2).apply_time;
-    timeline.run_for(warm_up);
+
     for host in timeline.hosts.values_mut() {
         host.successes.clear();
     }
