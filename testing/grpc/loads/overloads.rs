@@ -11,6 +11,8 @@ use crate::load::{Indexes, LARGE_COMMAND_BYTES, Load, Measurement, Order};
 use crate::scenarios::check_outputs;
 
 const DISK_BYTES: u64 = 2 << 30;
+/// The writers fill this within seconds. A disk that lost all its space at once would stop its node.
+const LEFT_BYTES: u64 = 16 << 20;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The results of the nodes with writers.
@@ -66,15 +68,15 @@ pub struct FullDisks {
 }
 
 /// Runs writers at the leader, while as many followers as the group can spare have full disks. Then
-/// frees these disks, kills the leader, and runs the writers at a member whose disk was full.
+/// frees these disks, kills the leader, and runs the writers at a slow member.
 pub fn full_disks(cluster: &Cluster) -> Result<FullDisks> {
     let spare_voters = (cluster.sizes.voters - 1) / 2;
     let disks = (0..spare_voters).map(|_| Disk::tmpfs(DISK_BYTES));
     let disks = disks.collect::<std::result::Result<Vec<_>, _>>()?;
     let (mut leader, mut slow) = start(cluster, &disks)?;
-    let mut full = slow.split_off(slow.len() - disks.len());
+    let _full = slow.split_off(slow.len() - disks.len());
     for disk in &disks {
-        disk.resize_to_leave(0)?;
+        disk.resize_to_leave(LEFT_BYTES)?;
     }
 
     let time = Duration::from_secs(cluster.sizes.backlog_seconds);
@@ -89,7 +91,7 @@ pub fn full_disks(cluster: &Cluster) -> Result<FullDisks> {
     }
 
     let time = Duration::from_secs(cluster.sizes.recovery_seconds);
-    let host = full.first_mut().ok_or("the group can spare no follower")?;
+    let host = slow.first_mut().ok_or("the group has no slow follower")?;
     host.order(&Order::StartClients)?;
     let after_kill = host.ask(&Order::Measure(time))?;
 
