@@ -1,6 +1,6 @@
-//! Compares `docs/store/errors.md` with a table made of one example of each error.
+//! Checks the kind, the class and the text of one example of each error.
 //!
-//! `UPDATE_EXPECT=1 cargo test --test engine errors` updates the file.
+//! `UPDATE_EXPECT=1 cargo test --test engine errors` updates the texts in `errors.txt`.
 
 use std::error::Error as _;
 use std::fmt::Write as _;
@@ -11,23 +11,7 @@ use raft_rocks::internal::{CorruptionKind, ForeignKind, Reason, RocksOp};
 use raft_rocks::{Error, ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::small_files;
 
-const HEAD: &str = "# Errors
-
-This table lists all errors of the store with an example of each text. Code decides on `Error::kind`; the texts may
-change. The column *written* says what the failed call has left on the disk. The classes are:
-
-- *retry*: the same call can succeed later (`Error::is_retryable`).
-- *refused*: the call is wrong, comes too late, or does not find its store. Repeating it does not help.
-- *fatal*: the state on disk is unknown. The node must neither vote nor acknowledge until the store has been opened
-  again (`Error::is_fatal`).
-- *corruption*: the error is fatal, and proves that stored data is corrupt or lost (`Error::is_corruption`).
-
-| kind | class | written | text |
-|---|---|---|---|
-";
-
-const NOTHING: &str = "nothing";
-const UNKNOWN: &str = "unknown until the store is opened again";
+const PAGE: &str = include_str!("../../docs/store/errors.md");
 
 fn full() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "no space left on device")
@@ -41,71 +25,71 @@ fn from_rocksdb() -> raft_rocks::rocksdb::Error {
     raft_rocks::rocksdb::DB::open_default(file.join("db")).unwrap_err()
 }
 
-/// Returns an example of each variant, and the effect of the failed call on the disk.
+/// Returns an example of each variant.
 #[rustfmt::skip]
-fn examples() -> Vec<(Error, &'static str)> {
+fn examples() -> Vec<Error> {
     let path = || "data/raft".into();
     let text = str::to_owned;
     vec![
-        (Error(Reason::Io { op: "create", path: path(), source: full() }), "nothing of the call's own; a partial file is removed"),
-        (Error(Reason::Locked { path: path() }), NOTHING),
-        (Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }), "perhaps files that the next open removes"),
-        (Error(Reason::NoSpaceForWrite { path: path(), needed: 70_000_000, free: 69_000_000 }), NOTHING),
-        (Error(Reason::StoreMissing { path: path(), call: "create" }), NOTHING),
-        (Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }), NOTHING),
-        (Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }), NOTHING),
-        (Error(Reason::RandomSource { source: io::ErrorKind::Unsupported.into() }), NOTHING),
-        (Error(Reason::SnapshotNotStaged { index: 8, term: 2 }), NOTHING),
-        (Error(Reason::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }), "no backup; the store is not affected"),
-        (Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }), UNKNOWN),
-        (Error(Reason::SyncMarker { op: "write", path: path(), source: full() }), UNKNOWN),
-        (Error(Reason::DiskFilled { cause: "RocksDB cannot write: no space left on device".into() }), "the failed write and earlier submitted ones: unknown"),
-        (Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }), "nothing; earlier submitted writes: unknown"),
-        (Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
-        (Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }), NOTHING),
-        (Error(Reason::BorrowedWritesLost { synced: 12, recovered: 8, restored_file: "data/db.raft-snapshots-raft/restored".into() }), NOTHING),
-        (Error(Reason::UnsupportedFormat { found: 8, supported: 7 }), NOTHING),
-        (Error(Reason::OutdatedFormat), NOTHING),
-        (Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }), NOTHING),
-        (Error(Reason::InvalidArgument { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }), NOTHING),
-        (Error(Reason::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }), NOTHING),
-        (Error(Reason::StillOpen { stores: 1, groups: 2, snapshots: 0 }), "everything submitted so far"),
-        (Error(Reason::Gap { last: 4, first: 9 }), NOTHING),
-        (Error(Reason::Compacted { index: 3, first: 5 }), NOTHING),
-        (Error(Reason::Unavailable { index: 9, last: 4 }), NOTHING),
-        (Error(Reason::EntryTerm { index: 5, term: 1, previous: 2 }), NOTHING),
-        (Error(Reason::CommittedEntry { index: 3, term: 4 }), NOTHING),
-        (Error(Reason::AlreadyInLog { index: 7, last: 10 }), NOTHING),
-        (Error(Reason::IncompleteReady { last: 10, evidence: "acknowledges later ones" }), NOTHING),
-        (Error(Reason::ConfStateMissing { group: 1 }), NOTHING),
-        (Error(Reason::HardStateOutOfDate { term: 2, current: 3 }), NOTHING),
-        (Error(Reason::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }), NOTHING),
-        (Error(Reason::AppliedOutOfDate { applied: 4, current: 9 }), NOTHING),
-        (Error(Reason::ConfChangeSkipped { applied: 12, change: 11 }), NOTHING),
-        (Error(Reason::Inconsistent { expected: text("commit in 0..=4"), found: text("commit 5") }), NOTHING),
-        (Error(Reason::SnapshotOutOfDate { index: 4, current: 8 }), NOTHING),
-        (Error(Reason::InvalidSnapshot { index: 0, term: 0 }), NOTHING),
-        (Error(Reason::StagedSnapshotMismatch { group: 1, index: 8 }), NOTHING),
-        (Error(Reason::SyncRequired), NOTHING),
-        (Error(Reason::CalledFromCallback), NOTHING),
-        (Error(Reason::ColumnFamily { family: text("kv") }), NOTHING),
-        (Error(Reason::TooLong { what: "value", len: 5_000_000_000 }), NOTHING),
-        (Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }), NOTHING),
-        (Error(Reason::StoreExists { path: path(), group: 0, call: "open" }), "no record"),
-        (Error(Reason::AlreadyInitialized { group: 1 }), NOTHING),
-        (Error(Reason::GroupDestroyed { group: 1 }), NOTHING),
-        (Error(Reason::UnrestoredBackup { path: "backups/monday".into() }), NOTHING),
-        (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),
+        Error(Reason::Io { op: "create", path: path(), source: full() }),
+        Error(Reason::Locked { path: path() }),
+        Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }),
+        Error(Reason::NoSpaceForWrite { path: path(), needed: 70_000_000, free: 69_000_000 }),
+        Error(Reason::StoreMissing { path: path(), call: "create" }),
+        Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }),
+        Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }),
+        Error(Reason::RandomSource { source: io::ErrorKind::Unsupported.into() }),
+        Error(Reason::SnapshotNotStaged { index: 8, term: 2 }),
+        Error(Reason::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }),
+        Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }),
+        Error(Reason::SyncMarker { op: "write", path: path(), source: full() }),
+        Error(Reason::DiskFilled { cause: "RocksDB cannot write: no space left on device".into() }),
+        Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }),
+        Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }),
+        Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }),
+        Error(Reason::BorrowedWritesLost { synced: 12, recovered: 8, restored_file: "data/db.raft-snapshots-raft/restored".into() }),
+        Error(Reason::UnsupportedFormat { found: 8, supported: 7 }),
+        Error(Reason::OutdatedFormat),
+        Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }),
+        Error(Reason::InvalidArgument { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }),
+        Error(Reason::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }),
+        Error(Reason::StillOpen { stores: 1, groups: 2, snapshots: 0 }),
+        Error(Reason::Gap { last: 4, first: 9 }),
+        Error(Reason::Compacted { index: 3, first: 5 }),
+        Error(Reason::Unavailable { index: 9, last: 4 }),
+        Error(Reason::EntryTerm { index: 5, term: 1, previous: 2 }),
+        Error(Reason::CommittedEntry { index: 3, term: 4 }),
+        Error(Reason::AlreadyInLog { index: 7, last: 10 }),
+        Error(Reason::IncompleteReady { last: 10, evidence: "acknowledges later ones" }),
+        Error(Reason::ConfStateMissing { group: 1 }),
+        Error(Reason::HardStateOutOfDate { term: 2, current: 3 }),
+        Error(Reason::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }),
+        Error(Reason::AppliedOutOfDate { applied: 4, current: 9 }),
+        Error(Reason::ConfChangeSkipped { applied: 12, change: 11 }),
+        Error(Reason::Inconsistent { expected: text("commit in 0..=4"), found: text("commit 5") }),
+        Error(Reason::SnapshotOutOfDate { index: 4, current: 8 }),
+        Error(Reason::InvalidSnapshot { index: 0, term: 0 }),
+        Error(Reason::StagedSnapshotMismatch { group: 1, index: 8 }),
+        Error(Reason::SyncRequired),
+        Error(Reason::CalledFromCallback),
+        Error(Reason::ColumnFamily { family: text("kv") }),
+        Error(Reason::TooLong { what: "value", len: 5_000_000_000 }),
+        Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }),
+        Error(Reason::StoreExists { path: path(), group: 0, call: "open" }),
+        Error(Reason::AlreadyInitialized { group: 1 }),
+        Error(Reason::GroupDestroyed { group: 1 }),
+        Error(Reason::UnrestoredBackup { path: "backups/monday".into() }),
+        Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }),
     ]
 }
 
 #[test]
-fn error_table_matches_the_errors() {
-    let mut table = HEAD.to_owned();
+fn each_error_has_its_text_and_the_documented_class() {
+    let mut texts = String::new();
     let examples = examples();
     let mut covered_variants: Vec<_> = Vec::new();
 
-    for (error, written) in &examples {
+    for error in &examples {
         let class = match (
             error.is_retryable(),
             error.is_fatal(),
@@ -132,7 +116,9 @@ fn error_table_matches_the_errors() {
             _ => error.to_string(),
         };
         let kind = error.kind();
-        writeln!(table, "| `{kind:?}` | {class} | {written} | {text} |").unwrap();
+        let row = format!("| `{kind:?}` | {class} |");
+        assert!(PAGE.contains(&row), "the page of the errors lacks {row}");
+        writeln!(texts, "{kind:?}: {text}").unwrap();
     }
 
     // Each variant has one `#[error(..)]` attribute. Examples of the same variant are adjacent, so
@@ -143,13 +129,13 @@ fn error_table_matches_the_errors() {
         .count();
     assert_eq!(covered_variants.len(), variants, "a variant has no example");
 
-    expect_file!["../../docs/store/errors.md"].assert_eq(&table);
+    expect_file!["errors.txt"].assert_eq(&texts);
 }
 
 /// A text is one line in lower case, except for proper names, and has no full stop.
 #[test]
 fn error_texts_have_the_same_form() {
-    for (error, _) in examples() {
+    for error in examples() {
         let text = error.to_string();
         assert!(
             !text.ends_with(['.', '?', '!']) && !text.contains('\n'),
