@@ -1,5 +1,5 @@
 //! Shards: each store holds many groups, whose rows are key ranges of one column family. The
-//! chapter "Shards" of the book walks through this file.
+//! chapter "Many groups and shards" of the book explains its rules.
 //!
 //! `cargo run --example shards` runs 100 groups on four stores. It splits a group, moves a replica,
 //! lets a store miss a split, and restarts all stores. [`Store`] and [`Replica`] are the parts to

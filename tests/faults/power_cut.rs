@@ -13,8 +13,9 @@
 //! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (5; at least 20 for the control), and
 //! `RAFT_ROCKS_SEED` repeats the random choices.
 //! `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
-//! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and `RAFT_ROCKS_CUT_KEEP=1` counts failures
-//! instead of stopping at the first.
+//! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and 0 selects the default options.
+//! `RAFT_ROCKS_CUT_RECYCLE=0` or `1` disables or enables recycled WALs.
+//! `RAFT_ROCKS_CUT_KEEP=1` counts failures instead of stopping at the first.
 
 mod borrowed;
 mod recording;
