@@ -5,7 +5,8 @@
 //! were founded alike do not.
 //!
 //! Two leaders can draw an id each, for example while older builds, which pass none on, are among
-//! the voters. A node therefore keeps all ids that it has heard, and uses the lowest.
+//! the voters. A node therefore keeps and passes on all ids that it has heard, and gives the
+//! lowest to its machine.
 //!
 //! ```text
 //! metadata record: | id: 8, big-endian | further ids |
@@ -14,6 +15,7 @@
 use std::collections::BTreeSet;
 
 use raft_rocks::RaftMachineStorage;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::machine::{DataLocation, StateMachine};
@@ -35,6 +37,8 @@ pub(crate) struct History {
     is_used: bool,
     /// Whether the only id is from the machine, and the store lacks it.
     is_unsaved: bool,
+    /// The number of calls of `next_id_to_send`.
+    turns: u64,
 }
 
 impl History {
@@ -46,7 +50,7 @@ impl History {
         let mut history = History {
             ids: read_ids(storage)?,
             is_used: true,
-            is_unsaved: false,
+            ..History::default()
         };
 
         // A new group can begin with the former data of another one, and must not inherit its id.
@@ -74,9 +78,21 @@ impl History {
         Ok(history)
     }
 
-    /// Returns the id for the machine and for the other members.
+    /// Returns the id for the machine.
     pub(crate) fn id(&self) -> Option<u64> {
         self.ids.first().copied()
+    }
+
+    /// Returns one of the ids for the next envelopes, so that the other members learn all of them.
+    /// A fixed rotation could be in step with the heartbeats, which would then miss an id.
+    pub(crate) fn next_id_to_send(&mut self) -> Option<u64> {
+        if self.ids.len() < 2 {
+            return self.id();
+        }
+
+        self.turns += 1;
+        let choice = xxh3_64(&self.turns.to_be_bytes()) as usize % self.ids.len();
+        self.ids.iter().nth(choice).copied()
     }
 
     /// Stores an id that `load` has taken from the machine, once the start has accepted its data.

@@ -185,12 +185,28 @@ fn cluster_that_begins_with_the_data_of_another_gets_its_own_id() {
     assert!(stored_id(&mut cluster, 1).is_some_and(|id| id != former_id));
 }
 
-/// Nodes 1 and 2 lead in turn, each with the vote of node 3, which passes no id on.
+/// The first run draws its ids. The others have each order of the two.
 #[test]
 fn upgraded_cluster_agrees_on_one_id_and_accepts_the_data_of_each() {
+    for ids in [&[][..], &[10, 20], &[20, 10]] {
+        upgrade_with_two_ids(ids);
+    }
+}
+
+/// Nodes 1 and 2 lead in turn, each with the vote of node 3, which passes no id on.
+fn upgrade_with_two_ids(given_ids: &[u64]) {
     let mut cluster = written(3);
     for id in 1..=3 {
         upgrade(&mut cluster, id);
+    }
+
+    for (id, history_id) in (1..).zip(given_ids) {
+        let storage = cluster.node(id).storage();
+        let batch = storage
+            .batch()
+            .put_metadata(RECORD, history_id.to_be_bytes());
+        batch.write().unwrap();
+        cluster.start(id, Node::restart).unwrap();
     }
 
     let mut copies = Vec::new();
@@ -218,9 +234,11 @@ fn upgraded_cluster_agrees_on_one_id_and_accepts_the_data_of_each() {
     for _ in 0..3 {
         cluster.propose(2);
     }
-    for id in [1, 2] {
-        assert_eq!(stored_id(&mut cluster, id), drawn.into_iter().min());
-    }
+
+    // Node 3 may have led for a moment, and have drawn a still lower id.
+    let agreed = stored_id(&mut cluster, 1).unwrap();
+    assert_eq!(stored_id(&mut cluster, 2), Some(agreed));
+    assert!(drawn.iter().all(|id| agreed <= *id));
 
     for id in [1, 2] {
         for copy in &copies {
