@@ -61,6 +61,13 @@ const SCHEMA: &str = "
     INSERT OR IGNORE INTO raft_history VALUES (0, NULL);
 ";
 
+/// Lists all tables but those for the records of this program and of SQLite. The shadow tables of a
+/// virtual table have rows even if it is empty.
+const DATA_TABLES: &str = "
+    SELECT name FROM pragma_table_list WHERE type IN ('table', 'virtual')
+    AND name NOT IN ('raft', 'raft_history') AND name NOT GLOB 'sqlite_*'
+";
+
 /// Each command has fixed statements. Arbitrary SQL could call `random()` or read the clock.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Command {
@@ -219,9 +226,14 @@ impl StateMachine for Database {
     }
 
     fn has_data(&self, _: &Context) -> MachineResult<bool> {
-        // Each note has a user.
-        let query = "SELECT EXISTS (SELECT * FROM users)";
-        Ok(self.connection.query_row(query, [], |row| row.get(0))?)
+        let mut tables = self.connection.prepare(DATA_TABLES)?;
+        for name in tables.query_map([], |row| row.get::<_, String>(0))? {
+            let query = format!("SELECT 1 FROM \"{}\"", name?.replace('"', "\"\""));
+            if self.connection.prepare(&query)?.exists([])? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {

@@ -9,6 +9,7 @@ mod batches;
 #[path = "../../../../crates/grpc/examples/sqlite.rs"]
 #[allow(dead_code, reason = "the program is tested as a process")]
 mod example;
+mod existing_data;
 mod files;
 mod machine;
 mod nodes;
