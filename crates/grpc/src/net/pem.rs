@@ -15,8 +15,8 @@ use crate::error::{Error, Result};
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const BLOCK_START: &str = "-----BEGIN ";
 
-/// The length of the shortest key in base64, which has 32 bytes.
-const KEY_LEN_MIN: usize = 43;
+/// The bytes of the shortest key. Each encoding makes it longer.
+const KEY_LEN_MIN: usize = 32;
 
 /// The purpose of a file or text, by which an error names it.
 #[derive(Clone, Copy)]
@@ -37,24 +37,32 @@ impl fmt::Display for Role {
 }
 
 /// Returns the text of a file.
+///
+/// An error shows the part of the path that exists, and the rest only if no key fits into it.
 pub(crate) fn read(role: Role, path: &Path) -> Result<String> {
     fs::read_to_string(path).map_err(|error| {
-        Error::failed(if may_be_key(path) {
-            format!(
-                "cannot read {role}: {error}; its path is not shown, because it looks like the \
-                 content of a file; give the path instead"
-            )
-        } else {
+        let existing = existing_part(path);
+        let missing_len = path.as_os_str().len() - existing.as_os_str().len();
+
+        Error::failed(if missing_len < KEY_LEN_MIN {
             format!("cannot read {role} in {}: {error}", path.display())
+        } else {
+            format!(
+                "cannot read {role} in {}: {error}; the part that was not found is not shown, \
+                 because it is long enough to be a key; give the path of an existing file, and not \
+                 its content",
+                existing.join("...").display()
+            )
         })
     })
 }
 
-/// Returns whether a path could be a key in PEM or in bare base64, which has no dots.
-fn may_be_key(path: &Path) -> bool {
-    let text = path.to_string_lossy();
-    let looks_like_key = text.contains("-----") || !text.contains('.');
-    text.len() >= KEY_LEN_MIN && looks_like_key && !path.exists()
+/// Returns the longest start of a path that names something, which may be empty. The root does not
+/// count, because base64 can begin with a slash.
+fn existing_part(path: &Path) -> &Path {
+    path.ancestors()
+        .find(|part| part.file_name().is_some() && part.symlink_metadata().is_ok())
+        .unwrap_or(Path::new(""))
 }
 
 /// Returns the first certificate of a text, and the further ones.

@@ -421,7 +421,14 @@ fn key_in_place_of_its_path_is_not_quoted_but_a_missing_path_is() {
     let key = fs::read_to_string(&path).unwrap();
     let base64 = String::from_iter(key.lines().filter(|line| !line.starts_with('-')));
 
-    for text in [&key, &key.replace('\n', "\\n"), &base64] {
+    for text in [
+        &key,
+        &key.replace('\n', "\\n"),
+        &base64,
+        &format!(r#"{{"tls.key": "{base64}"}}"#),
+        &format!("{}/{base64}.key", dir.path().display()),
+        &format!("/{}", &base64[..42]),
+    ] {
         let error = Tls::read(&ca, &certificate, text).unwrap_err();
         assert_names_cause_but_no_key(&error, &key, ["the private key", "give the path"]);
     }
@@ -429,6 +436,13 @@ fn key_in_place_of_its_path_is_not_quoted_but_a_missing_path_is() {
     fs::remove_file(&path).unwrap();
     let error = Tls::read(&ca, &certificate, &path).unwrap_err();
     assert_names_cause_but_no_key(&error, &key, ["the private key", path.to_str().unwrap()]);
+
+    let mount = dir.path().join("secrets/raft-rocks/production/node-1");
+    fs::create_dir_all(&mount).unwrap();
+    for (name, shown) in [("tls-key", "node-1/tls-key"), (&base64, "node-1/...")] {
+        let error = Tls::read(&ca, &certificate, mount.join(name)).unwrap_err();
+        assert_names_cause_but_no_key(&error, &key, ["the private key", shown]);
+    }
 }
 
 /// The parser would skip the first authority of the bundle without an error.
