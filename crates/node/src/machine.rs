@@ -20,6 +20,7 @@ pub(crate) mod history;
 pub(crate) mod ownership;
 pub(crate) mod rows;
 pub(crate) mod tester;
+pub(crate) mod unindexed;
 
 use std::any::Any;
 use std::io::{self, Read, Write};
@@ -132,7 +133,8 @@ pub trait StateMachine {
     ///
     /// The node asks before it joins a group, and refuses to join with such data, because the
     /// group's first snapshot would replace it. It asks no machine in memory, and looks at the rows
-    /// of a [`RowMachine`](super::RowMachine) itself.
+    /// of a [`RowMachine`](super::RowMachine) itself. A later start likewise refuses external data
+    /// without an applied index.
     fn has_data(&self, context: &Context<'_>) -> MachineResult<bool> {
         let _ = context;
         Ok(false)
@@ -152,8 +154,8 @@ pub trait StateMachine {
     }
 
     /// Makes [external](DataLocation::External) data durable with `index` as its applied index, and
-    /// returns `true`. The node calls this before a compaction. After `false`, which is the
-    /// default, it stores a snapshot instead.
+    /// returns `true`. The node calls this before a compaction, and may do so at a start. After
+    /// `false`, which is the default, a compaction stores a snapshot instead.
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
         let _ = index;
         Ok(false)

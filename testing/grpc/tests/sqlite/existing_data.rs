@@ -8,7 +8,10 @@ use raft_rocks_testkit::scratch;
 use rusqlite::Connection;
 
 use crate::example::{Database, FILE};
-use crate::nodes;
+use crate::{add_user, nodes, tables};
+
+const ONE_USER: &str =
+    "CREATE TABLE users (name TEXT PRIMARY KEY); INSERT INTO users VALUES ('old')";
 
 /// Runs statements as another program, and opens the machine on the result.
 fn prepared(dir: &Path, statements: &str) -> Database {
@@ -43,4 +46,56 @@ fn row_in_any_table_prevents_a_join_and_an_empty_table_does_not() {
         let with_row = check(format!("INSERT INTO {name} (text) VALUES ('x')"));
         assert_refused(with_row, "a join would replace");
     }
+}
+
+fn restart(store: &Path, id: u64, data: &Path) -> raft_rocks_node::Result<DurableNode<Database>> {
+    let storage = nodes::open_store(store).unwrap();
+    let database = Database::open(data).unwrap();
+    DurableNode::restart(storage, nodes::config("first", id), database)
+}
+
+#[test]
+fn member_refuses_rows_without_an_index_and_rebuilds_an_empty_database() {
+    let root = scratch().unwrap();
+    let [first, joined, plain] = ["first", "joined", "plain"].map(|name| root.path().join(name));
+    drop(prepared(&plain, ONE_USER));
+    let mut leader = nodes::bootstrap(&first, prepared(&first, ONE_USER));
+
+    // The join is interrupted before its snapshot.
+    drop(nodes::join(
+        &mut leader,
+        &joined,
+        Database::open(&joined).unwrap(),
+    ));
+    assert_refused(restart(&joined, 2, &plain), "move the data aside");
+    let mut learner = restart(&joined, 2, &joined).unwrap();
+    nodes::apply(&mut leader, &[add_user("ada")]);
+    nodes::catch_up(&mut leader, &mut learner);
+    drop((leader, learner));
+
+    for (id, store) in [(1, &first), (2, &joined)] {
+        assert_refused(restart(store, id, &plain), "move the data aside");
+        assert_eq!(tables(&plain), r#"{"User":"old"}"#);
+
+        let empty = root.path().join(id.to_string());
+        nodes::work(&mut restart(store, id, &empty).unwrap());
+        assert_eq!(tables(&empty), r#"{"User":"ada"}{"User":"old"}"#);
+    }
+}
+
+/// A file in the place of its folder makes the restore fail that would record the first index.
+#[test]
+fn founder_continues_after_a_failure_before_its_first_index() {
+    let dir = scratch().unwrap();
+    let obstacle = dir.path().join("sqlite-incoming");
+    let database = prepared(dir.path(), ONE_USER);
+    fs::write(&obstacle, "").unwrap();
+    let storage = nodes::open_store(dir.path()).unwrap();
+    assert!(DurableNode::bootstrap(storage, nodes::config("first", 1), database, &[1]).is_err());
+    fs::remove_file(obstacle).unwrap();
+
+    let mut node = restart(dir.path(), 1, dir.path()).unwrap();
+    nodes::apply(&mut node, &[add_user("ada")]);
+
+    assert_eq!(tables(dir.path()), r#"{"User":"ada"}{"User":"old"}"#);
 }
