@@ -1,8 +1,8 @@
 //! The id of a group's history, by which a start recognises the external data of another group.
 //!
-//! A leader that knows no id draws a random one, and each envelope names that of its sender. The
-//! machine stores it with its index. All members thus accept each other's data, and groups that
-//! were founded alike do not.
+//! A sole founder, or else a leader that knows no id, draws a random one, and each envelope names
+//! that of its sender. The machine stores it with its index. All members thus accept each other's
+//! data, and groups that were founded alike do not.
 //!
 //! Two leaders can draw an id each, for example while older builds, which pass none on, are among
 //! the voters. A node therefore keeps and passes on all ids that it has heard, and gives the
@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{Batch, RaftMachineStorage};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, ErrorKind, Reason, Result};
@@ -104,12 +104,23 @@ impl History {
         Ok(())
     }
 
+    /// Draws the id of a new group. `batch` must be durable before the next call of the machine.
+    pub(crate) fn draw_first<'a>(&mut self, batch: Batch<'a>) -> Result<Batch<'a>> {
+        if !self.is_used {
+            return Ok(batch);
+        }
+
+        let id = draw()?;
+        self.ids = BTreeSet::from([id]);
+        Ok(batch.put_metadata(RECORD, id.to_be_bytes()))
+    }
+
     /// Draws an id unless one is known. Only a leader may call this.
     pub(crate) fn draw_if_missing(&mut self, storage: &RaftMachineStorage) -> Result<()> {
         if !self.is_used || self.id().is_some() {
             return Ok(());
         }
-        self.learn(storage, u128::from_be_bytes(random_id()?) as u64)
+        self.learn(storage, draw()?)
     }
 
     /// Adds an id of this group. On a full disk it stays unknown, and a later call tries again.
@@ -127,6 +138,10 @@ impl History {
         }
         Ok(())
     }
+}
+
+fn draw() -> Result<u64> {
+    Ok(u128::from_be_bytes(random_id()?) as u64)
 }
 
 fn read_ids(storage: &RaftMachineStorage) -> Result<BTreeSet<u64>> {

@@ -99,3 +99,18 @@ fn founder_continues_after_a_failure_before_its_first_index() {
 
     assert_eq!(tables(dir.path()), r#"{"User":"ada"}{"User":"old"}"#);
 }
+
+#[test]
+fn database_of_a_cluster_without_commands_is_refused_by_another() {
+    let [idle, busy] = [(); 2].map(|()| scratch().unwrap());
+    drop(nodes::bootstrap(
+        idle.path(),
+        prepared(idle.path(), ONE_USER),
+    ));
+    let mut node = nodes::bootstrap(busy.path(), prepared(busy.path(), ONE_USER));
+    nodes::apply(&mut node, &[add_user("ada")]);
+    drop(node);
+
+    assert_refused(restart(busy.path(), 1, idle.path()), "another cluster");
+    restart(idle.path(), 1, idle.path()).unwrap();
+}
