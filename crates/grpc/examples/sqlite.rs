@@ -122,8 +122,7 @@ impl Database {
         drop(Scratch::next_to(&path, OUTGOING));
         drop(Scratch::next_to(&path, INCOMING));
 
-        let connection = Connection::open(&path)?;
-        connection.execute_batch(SETTINGS)?;
+        let connection = open_writer(&path)?;
         connection.execute_batch(SCHEMA)?;
 
         let query = "SELECT history_id FROM raft_history";
@@ -186,11 +185,13 @@ impl Database {
 
         // A new node may lack the page size of its cluster, which cannot change in WAL mode.
         if page_size(&copy)? != page_size(&self.connection)? {
-            self.connection
-                .execute_batch("PRAGMA journal_mode = DELETE")?;
+            leave_wal_mode(&self.connection)?;
         }
         copy_pages(&copy, &mut self.connection, || Ok(()))?;
-        Ok(self.connection.execute_batch(SETTINGS)?)
+
+        // A connection keeps its text encoding, and the copy may have brought another one.
+        self.connection = open_writer(&self.path)?;
+        Ok(())
     }
 
     fn restore_rows(&self, rows: impl Read, context: &Context) -> MachineResult<()> {
@@ -310,6 +311,12 @@ impl StateMachine for Database {
     }
 }
 
+fn open_writer(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = Connection::open(path)?;
+    connection.execute_batch(SETTINGS)?;
+    Ok(connection)
+}
+
 pub(crate) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
 }
@@ -328,6 +335,17 @@ fn applied_index(connection: &Connection) -> MachineResult<u64> {
 
 fn page_size(connection: &Connection) -> rusqlite::Result<i64> {
     connection.query_row("PRAGMA page_size", [], |row| row.get(0))
+}
+
+fn leave_wal_mode(connection: &Connection) -> MachineResult<()> {
+    match connection.execute_batch("PRAGMA journal_mode = DELETE") {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+            let reason = "the database needs the page size of its cluster, which another open \
+                          connection prevents; close that, even if it is idle, and start again";
+            Err(reason.into())
+        }
+        result => Ok(result?),
+    }
 }
 
 /// Records the index that the data has reached, and the history to which that index refers.

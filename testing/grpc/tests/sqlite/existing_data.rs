@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use raft_rocks_node::{DurableNode, ErrorKind};
+use raft_rocks_node::{DurableNode, ErrorKind, MachineTester};
 use raft_rocks_testkit::scratch;
 use rusqlite::Connection;
 
-use crate::example::{Database, FILE};
+use crate::example::{Database, FILE, open_reader};
 use crate::{add_user, nodes, tables};
 
 const ONE_USER: &str =
@@ -113,4 +113,38 @@ fn database_of_a_cluster_without_commands_is_refused_by_another() {
 
     assert_refused(restart(busy.path(), 1, idle.path()), "another cluster");
     restart(idle.path(), 1, idle.path()).unwrap();
+}
+
+#[test]
+fn restore_brings_another_text_encoding() {
+    for settings in ["", "PRAGMA page_size = 8192;"] {
+        let [source, target] = [(); 2].map(|()| scratch().unwrap());
+        let statements = format!("{settings} PRAGMA encoding = 'UTF-16le'; {ONE_USER}");
+        let snapshot = MachineTester::new(prepared(source.path(), &statements)).snapshot();
+        let mut tester = MachineTester::new(Database::open(target.path()).unwrap());
+
+        tester.restore(&snapshot.unwrap()).unwrap();
+        tester.apply(add_user("ada")).unwrap().unwrap();
+
+        assert_eq!(tables(target.path()), r#"{"User":"ada"}{"User":"old"}"#);
+    }
+}
+
+#[test]
+fn restore_names_the_idle_connection_that_prevents_another_page_size() {
+    let [source, target] = [(); 2].map(|()| scratch().unwrap());
+    let statements = format!("PRAGMA page_size = 8192; {ONE_USER}");
+    let source = MachineTester::new(prepared(source.path(), &statements)).snapshot();
+    let snapshot = source.unwrap();
+    let restore = || MachineTester::new(Database::open(target.path()).unwrap()).restore(&snapshot);
+
+    drop(Database::open(target.path()).unwrap());
+    let idle = open_reader(&target.path().join(FILE)).unwrap();
+    idle.execute_batch("SELECT * FROM users").unwrap();
+    let error = restore().unwrap_err();
+    assert!(error.to_string().contains("page size"), "{error}");
+
+    drop(idle);
+    restore().unwrap();
+    assert_eq!(tables(target.path()), r#"{"User":"old"}"#);
 }
