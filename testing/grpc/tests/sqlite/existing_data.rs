@@ -148,3 +148,25 @@ fn restore_names_the_idle_connection_that_prevents_another_page_size() {
     restore().unwrap();
     assert_eq!(tables(target.path()), r#"{"User":"old"}"#);
 }
+
+#[test]
+fn database_of_a_lost_cluster_founds_a_new_one_after_the_step_that_the_error_names() {
+    let [data, lost, new] = [(); 3].map(|()| scratch().unwrap());
+    let open = || Database::open(data.path()).unwrap();
+    nodes::apply(
+        &mut nodes::bootstrap(lost.path(), open()),
+        &[add_user("old")],
+    );
+
+    let storage = nodes::open_store(new.path()).unwrap();
+    let refused = DurableNode::bootstrap(storage, nodes::config("first", 1), open(), &[1]);
+    assert_refused(refused, "set its applied index to 0");
+
+    let database = prepared(data.path(), "UPDATE raft SET applied = 0");
+    drop(nodes::bootstrap(new.path(), database));
+    assert_refused(restart(lost.path(), 1, data.path()), "another cluster");
+
+    let mut node = restart(new.path(), 1, data.path()).unwrap();
+    nodes::apply(&mut node, &[add_user("ada")]);
+    assert_eq!(tables(data.path()), r#"{"User":"ada"}{"User":"old"}"#);
+}
