@@ -167,7 +167,7 @@ impl Overload {
         }
 
         self.own_throttle.tick();
-        self.line.tick();
+        self.line.tick(raft.election_timeout());
         self.choose_majority(raft);
     }
 
@@ -242,7 +242,7 @@ impl Overload {
 
         self.own_throttle
             .record(proposal.own_report, raft.election_timeout());
-        if !self.take_turn(&proposal) {
+        if !self.take_turn(&proposal, raft.election_timeout()) {
             return Err(Error::busy(
                 "the state machines of its majority have many commands to apply",
             ));
@@ -266,7 +266,7 @@ impl Overload {
     }
 
     /// Returns whether the machines that set the pace allow a command, and counts it.
-    fn take_turn(&mut self, proposal: &Proposal) -> bool {
+    fn take_turn(&mut self, proposal: &Proposal, election_ticks: usize) -> bool {
         if !self.pacemakers().any(Throttle::is_engaged) {
             self.count_command();
             return true;
@@ -274,15 +274,19 @@ impl Overload {
 
         // A fence would use up the share of a node whose next command serves as a fence too.
         let proposer = proposal.proposer;
-        if proposal.is_fence && self.line.has_demand(proposer) {
+        if proposal.is_fence && self.line.has_asked(proposer, election_ticks / 4) {
             return false;
         }
 
+        // Deal only up to this node's turn. Places that were dealt ahead would outlast the credit.
         self.line.ask(proposer);
-        while self.pacemakers().all(Throttle::is_open) && self.line.deal() {
+        while !self.line.take(proposer) {
+            if !self.pacemakers().all(Throttle::is_open) || !self.line.deal() {
+                return false;
+            }
             self.count_command();
         }
-        self.line.take(proposer)
+        true
     }
 
     fn pacemakers(&self) -> impl Iterator<Item = &Throttle> {

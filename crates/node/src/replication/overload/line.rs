@@ -8,8 +8,11 @@ use std::collections::VecDeque;
 
 struct Share {
     proposer: u64,
-    /// The commands that the node has proposed lately, including refused ones. Each tick halves it.
+    /// The commands that the node has proposed lately, including refused ones. It halves in each
+    /// election timeout. That spans several retries, even of a node whose machine is very slow.
     demand: u64,
+    /// The ticks since its last command.
+    idle_ticks: usize,
     /// The commands that the node may append.
     places: u64,
 }
@@ -27,25 +30,31 @@ impl Share {
 #[derive(Default)]
 pub(super) struct Line {
     shares: VecDeque<Share>,
+    /// The ticks since the demands were halved.
+    ticks: usize,
 }
 
 impl Line {
     /// Notes that a node wants to append a command.
     pub(super) fn ask(&mut self, proposer: u64) {
         match self.share_of(proposer) {
-            Some(share) => share.demand += 1,
+            Some(share) => {
+                share.demand += 1;
+                share.idle_ticks = 0;
+            }
             None => self.shares.push_back(Share {
                 proposer,
                 demand: 1,
+                idle_ticks: 0,
                 places: 0,
             }),
         }
     }
 
-    /// Returns whether a node has asked within the last few ticks.
-    pub(super) fn has_demand(&self, proposer: u64) -> bool {
+    /// Returns whether a node has asked within the last `ticks`.
+    pub(super) fn has_asked(&self, proposer: u64, ticks: usize) -> bool {
         let mut shares = self.shares.iter();
-        shares.any(|share| share.proposer == proposer && share.demand > 0)
+        shares.any(|share| share.proposer == proposer && share.idle_ticks < ticks)
     }
 
     /// Gives a place to the next node that wants one. Returns whether there is such a node.
@@ -72,10 +81,14 @@ impl Line {
         }
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, election_ticks: usize) {
+        self.ticks = (self.ticks + 1) % election_ticks;
         for share in &mut self.shares {
-            share.demand /= 2;
-            share.places = share.places.min(share.places_max());
+            share.idle_ticks = share.idle_ticks.saturating_add(1);
+            if self.ticks == 0 {
+                share.demand /= 2;
+                share.places = share.places.min(share.places_max());
+            }
         }
     }
 
@@ -99,7 +112,7 @@ mod tests {
         let mut line = Line::default();
         (0..100).for_each(|_| line.ask(1));
         (0..50).for_each(|_| assert!(line.deal()));
-        (0..10).for_each(|_| line.tick());
+        (0..200).for_each(|_| line.tick(20));
         (0..100).for_each(|_| line.ask(2));
 
         (0..50).for_each(|_| assert!(line.deal()));
