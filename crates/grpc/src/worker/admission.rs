@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 /// A command needs this many times the machine's work ahead of it before its deadline.
-const WORK_SAFETY_FACTOR: u32 = 3;
+const WORK_SAFETY_FACTOR: u32 = 2;
 /// A command needs its own latency, and this many times that of the commands ahead of it, before
 /// its deadline. On a slow link the estimate is exact, so the factor is the only margin. A higher
 /// one would keep commands from overlapping on a long link, where overlapping costs nothing.
@@ -47,6 +47,8 @@ pub(super) struct Admitted {
     slots: u64,
     /// The slots that were used when it began, including its own.
     used_slots: u64,
+    /// The work of the machine that was ahead of it.
+    work: Duration,
 }
 
 /// The commands of this node's callers that have begun, and have no outcome yet.
@@ -59,8 +61,8 @@ pub(super) struct Admission {
     window_slots: u64,
     /// The most used slots since the last call of `shrink`.
     peak_slots: u64,
-    /// The latency of the last successful command, divided by the slots that were used at its
-    /// begin.
+    /// The latency of the last successful command beyond the work ahead of it, divided by the slots
+    /// that were used at its begin.
     slot_time: Duration,
     /// The whole latency of that command.
     latency: Duration,
@@ -85,7 +87,8 @@ impl Admission {
 
     /// Returns the time that a command of `len` bytes needs before its deadline, if it begins now.
     pub(super) fn required_time(&self, load: Load, len: usize) -> Duration {
-        let work_time = load.work(self.commands).saturating_mul(WORK_SAFETY_FACTOR);
+        let work = load.work(self.commands);
+        let work_time = work.saturating_mul(WORK_SAFETY_FACTOR);
         if self.commands == 0 {
             return work_time;
         }
@@ -93,7 +96,7 @@ impl Admission {
         // A slow link or disk shows only in the latency. Assume the worst, that it grows with the
         // commands in progress. If it does not, the next success corrects the estimate.
         let slots = LATENCY_SAFETY_FACTOR * self.used_slots + slots_of(len);
-        work_time.max(times(self.slot_time, slots))
+        work_time.max(work.saturating_add(times(self.slot_time, slots)))
     }
 
     /// Returns the time that a command needs even on an idle node, if its wait has brought it close
@@ -103,7 +106,8 @@ impl Admission {
     }
 
     /// Counts a command of `len` bytes that has begun.
-    pub(super) fn begin(&mut self, len: usize) -> Admitted {
+    pub(super) fn begin(&mut self, load: Load, len: usize) -> Admitted {
+        let work = load.work(self.commands);
         let slots = slots_of(len);
         self.commands += 1;
         self.used_slots += slots;
@@ -112,6 +116,7 @@ impl Admission {
         Admitted {
             slots,
             used_slots: self.used_slots,
+            work,
         }
     }
 
@@ -124,7 +129,8 @@ impl Admission {
     /// Notes the latency of a success, and widens the window up to twice its recent use.
     pub(super) fn record_success(&mut self, command: Admitted, latency: Duration) {
         self.latency = latency;
-        self.slot_time = latency / u32::try_from(command.used_slots).unwrap_or(u32::MAX);
+        let link_time = latency.saturating_sub(command.work);
+        self.slot_time = link_time / u32::try_from(command.used_slots).unwrap_or(u32::MAX);
         if self.window_slots < 2 * self.peak_slots {
             self.window_slots += command.slots;
         }
@@ -160,6 +166,10 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+    const IDLE: Load = Load {
+        unapplied_entries: 0,
+        apply_time: Duration::ZERO,
+    };
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn admission() -> Admission {
@@ -183,7 +193,7 @@ mod tests {
     fn round(admission: &mut Admission, len: usize, apply_time: Duration) -> u64 {
         let mut begun = Vec::new();
         while admission.admits(load(0, apply_time), len, TIMEOUT) {
-            begun.push(admission.begin(len));
+            begun.push(admission.begin(IDLE, len));
         }
 
         for command in &begun {
@@ -215,7 +225,7 @@ mod tests {
     fn single_writer_does_not_widen_the_window() {
         let mut admission = admission();
         for _ in 0..1000 {
-            let command = admission.begin(1);
+            let command = admission.begin(IDLE, 1);
             succeed(&mut admission, command, MS);
         }
 
@@ -230,17 +240,32 @@ mod tests {
     #[test]
     fn command_waits_unless_the_work_ahead_ends_well_before_its_deadline() {
         let mut admission = admission();
-        assert!(admission.admits(load(100, 5 * MS), 1, 1500 * MS));
-        assert!(!admission.admits(load(101, 5 * MS), 1, 1500 * MS));
+        assert!(admission.admits(load(150, 5 * MS), 1, 1500 * MS));
+        assert!(!admission.admits(load(151, 5 * MS), 1, 1500 * MS));
 
         // A slow disk or link shows only in the latency.
-        let slow = admission.begin(1);
+        let slow = admission.begin(IDLE, 1);
         succeed(&mut admission, slow, 600 * MS);
-        let next = admission.begin(1);
+        let next = admission.begin(IDLE, 1);
         assert!(!admission.admits(load(1, MS), 1, 1500 * MS));
 
         admission.end(next);
         assert!(admission.admits(load(0, TIMEOUT), 1, MS));
+    }
+
+    /// The commands of other nodes have taken most of the last latency. Own commands overlap with
+    /// these, so that time counts only once.
+    #[test]
+    fn work_of_the_machine_is_not_taken_for_a_slow_link() {
+        let busy = load(10, 100 * MS);
+        let mut admission = admission();
+        let alone = admission.begin(busy, 1);
+        succeed(&mut admission, alone, 1100 * MS);
+
+        admission.begin(busy, 1);
+        admission.begin(busy, 1);
+
+        assert!(admission.admits(busy, 1, 2000 * MS));
     }
 
     /// Regression: after one quick command on an idle link, the whole window began at once, and its
@@ -252,7 +277,7 @@ mod tests {
             round(&mut admission, 1, Duration::ZERO);
         }
 
-        let alone = admission.begin(1);
+        let alone = admission.begin(IDLE, 1);
         succeed(&mut admission, alone, 50 * MS);
 
         // These take half of the timeout.
@@ -264,10 +289,10 @@ mod tests {
         let len = 4 << 20;
         let mut admission = admission();
         admission.window_slots = 1000;
-        let alone = admission.begin(len);
+        let alone = admission.begin(IDLE, len);
         succeed(&mut admission, alone, 4000 * MS);
 
-        admission.begin(len);
+        admission.begin(IDLE, len);
         assert!(admission.admits(load(1, MS), 1, TIMEOUT));
         assert!(!admission.admits(load(1, MS), len, TIMEOUT));
     }

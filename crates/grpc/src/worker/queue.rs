@@ -118,7 +118,7 @@ impl<T> Queue<T> {
 
         let queued = self.waiting.remove(self.next_position(load, now)?)?;
         Some(Begun {
-            admitted: self.admission.begin(queued.limits.len),
+            admitted: self.admission.begin(load, queued.limits.len),
             queued,
             since: now,
         })
@@ -235,12 +235,12 @@ mod tests {
         assert_eq!(numbers(&begin_all(&mut queue, now)), [2, 4, 5, 6]);
     }
 
-    /// The work ahead takes a second, for which a command needs three.
+    /// The work ahead takes 1.5 s, for which a command needs three.
     #[test]
     fn command_without_the_time_to_succeed_lets_others_pass_once_it_is_late() {
         let now = Instant::now();
         let load = Load {
-            unapplied_entries: 50,
+            unapplied_entries: 75,
             apply_time: 20 * MS,
         };
         let mut queue = Queue::new(TICK);
