@@ -25,12 +25,13 @@ const LEVELS: [(&str, &str); 3] = [
     ),
     (
         "crates/grpc/src",
-        "generated status error machine net certs members options query mailbox outgoing_backup \
-         shared backup metrics calls worker service client missing_entries lifecycle handle testing",
+        "printable generated status error machine net certs members options query mailbox \
+         outgoing_backup shared backup metrics calls worker service client missing_entries \
+         lifecycle handle testing",
     ),
     (
         "apps/server/src",
-        "kv config members service port resp http instance cli testing",
+        "printable kv config members service port resp http instance cli testing",
     ),
 ];
 
