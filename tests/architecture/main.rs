@@ -31,7 +31,7 @@ const LEVELS: [(&str, &str); 3] = [
     ),
     (
         "apps/server/src",
-        "printable kv config members service port resp http instance cli testing",
+        "printable address kv config members service port resp http instance cli testing",
     ),
 ];
 

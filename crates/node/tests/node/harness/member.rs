@@ -87,6 +87,8 @@ pub struct Member {
     pub stops_after: Option<u32>,
     /// Whether the test expects that nodes may stop because they contradict their cluster.
     pub may_diverge: bool,
+    /// Whether the starts of a random run let many entries share a message, and be in flight.
+    pub has_wide_limits: bool,
     /// The error with which the node has stopped in that case.
     pub divergence: Option<raft_rocks_node::Error>,
     pub dir: PathBuf,
@@ -110,6 +112,7 @@ impl Member {
             sync: None,
             stops_after: None,
             may_diverge: false,
+            has_wide_limits: false,
             divergence: None,
             dir: root.join(id.to_string()),
             data: root.join(format!("data-{id}")),
@@ -199,6 +202,10 @@ impl Member {
             .unwrap();
         config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
+        if self.has_wide_limits {
+            config = self.config();
+            config.raft.max_size_per_msg = 100_000;
+        }
 
         self.setup.has_waker = self.rng.u8(..3) != 0;
         if self.setup.commands_per_call.is_some() {

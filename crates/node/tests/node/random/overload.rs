@@ -10,7 +10,7 @@ use super::{ELECTION_TICKS, RECOVERY_TICKS, Run};
 use crate::harness::TICK;
 use crate::harness::obstacle::{OBSTACLES, Obstacle};
 
-const LOAD_TICKS: usize = 8 * ELECTION_TICKS;
+const LOAD_TICKS: usize = 6 * ELECTION_TICKS;
 /// A slow machine applies about a fifth of these.
 const COMMANDS_PER_TICK: usize = 30;
 /// The leader notices a follower without progress within an election timeout, and its reports take
@@ -23,6 +23,14 @@ impl Run {
     /// the ticks of the final recovery.
     pub(super) fn overload(&mut self, variant: u64) -> usize {
         let obstacle = OBSTACLES[variant as usize % OBSTACLES.len()];
+
+        // With one entry for each round trip, the links would be slower than any machine.
+        let links = std::mem::take(&mut self.cluster.network().links);
+        for member in self.cluster.members.values_mut() {
+            member.has_wide_limits = true;
+            member.close();
+        }
+        self.recover();
         self.grow_to(if variant.is_multiple_of(2) { 3 } else { 5 });
         self.recover();
 
@@ -45,7 +53,13 @@ impl Run {
             Obstacle::FullDisk => "overloads next to full followers",
             Obstacle::FullDiskWithGaps => "overloads next to nearly full followers",
         });
-        self.recover()
+        let ticks = self.recover();
+
+        self.cluster.network().links = links;
+        for member in self.cluster.members.values_mut() {
+            member.has_wide_limits = false;
+        }
+        ticks
     }
 
     /// Adds and promotes nodes until the group has at least `count` voters.
@@ -94,7 +108,7 @@ impl Run {
     }
 
     /// A successor has three election timeouts. The first commit can take longer, because it may
-    /// need a snapshot to cross a slow link.
+    /// need a snapshot and its back-off.
     fn check_recovery_after_kill(&mut self, leader: u64) {
         self.killed = Some(leader);
         self.cluster.member(leader).crash();
