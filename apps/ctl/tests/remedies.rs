@@ -151,8 +151,8 @@ fn loss_of_several_snapshot_files_is_confirmed_at_once() {
 
     let repair = ["repair", "--yes", "--accept-loss"];
     let refused = on(&store, &repair);
-    let lines = refused.stderr.lines();
-    let paths: Vec<_> = lines.filter(|line| line.ends_with(".snap")).collect();
+    let words = refused.stderr.split([' ', ',', '\n']);
+    let paths: Vec<_> = words.filter(|word| word.ends_with(".snap")).collect();
     assert_eq!(paths.len(), 2, "{refused}");
 
     for path in paths {

@@ -154,7 +154,7 @@ async fn check_of_the_leader_changes_or_rejects_commands() {
     for node in cluster.nodes().values() {
         for (command, kind, reason) in [
             ("reject", ErrorKind::Rejected, "not today"),
-            ("reject at length", ErrorKind::Rejected, "🦀\n"),
+            ("reject at length", ErrorKind::Rejected, "🦀\\n"),
             ("panic in the check", ErrorKind::Rejected, "as commanded"),
             ("empty", ErrorKind::InvalidInput, "empty"),
             ("inflate", ErrorKind::InvalidInput, "bytes"),
