@@ -1,7 +1,7 @@
-//! The log of a group, and the group commit that all groups share.
+//! The log of a group.
 //!
 //! Start with [`raft_log`], which ties the other modules together:
-//! - A write is validated and encoded in [`batch`], and reaches the disk through [`group_commit`].
+//! - A write is validated and encoded in [`batch`], and reaches the disk through [`crate::commit`].
 //! - A read takes indexes and terms from [`group_state`], and recent entries from [`entry_cache`].
 //!   Older entries come from RocksDB, optionally on the thread of [`async_fetch`].
 //! - [`safeguards`] and [`member_history`] have the facts by which the store refuses the mistakes
@@ -13,7 +13,6 @@ pub(crate) mod async_fetch;
 pub(crate) mod batch;
 pub(crate) mod entry_cache;
 pub(crate) mod fetch_result;
-pub(crate) mod group_commit;
 pub(crate) mod group_state;
 pub(crate) mod member_history;
 pub(crate) mod metadata;

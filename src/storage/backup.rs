@@ -16,6 +16,7 @@ use std::path::Path;
 
 use self::report::BackupReport;
 use super::RaftStore;
+use crate::commit::demand::SyncNeed;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
@@ -26,7 +27,6 @@ use crate::files::fs::{
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
-use crate::log::batch::SyncNeed;
 use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
 use crate::rocks::offline;

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{Batch, RaftMachineStorage, StoreInner};
+use crate::commit::demand::SyncNeed;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
-use crate::log::batch::SyncNeed;
 use crate::rocks::db::Db;
 use crate::rocks::db::empty_ranges::{EmptyRangeCache, EmptyRanges};
 use crate::rocks::db::reader::DatabaseReader;

@@ -10,7 +10,7 @@ use super::RaftMachineStorage;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::format::record::{ConfState, Owner};
-use crate::log::batch::{Rewind, Write};
+use crate::log::batch::request::{Rewind, Write};
 use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
 use crate::log::safeguards::{DataPlace, StartedNode};

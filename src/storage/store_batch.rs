@@ -12,7 +12,7 @@ use super::groups::Claim;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::log::batch::Write;
+use crate::log::batch::request::Write;
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::multi_group::{GroupChange, MultiGroupWrite};
 

@@ -21,7 +21,8 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "metrics memory error thread config format files rocks log storage catch_ups tools",
+        "metrics memory error thread config format files rocks commit log storage catch_ups \
+         tools",
     ),
     (
         "crates/grpc/src",

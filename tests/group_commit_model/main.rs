@@ -13,21 +13,21 @@
     reason = "a test may stop"
 )]
 
-#[path = "../../src/log/group_commit/completion.rs"]
+#[path = "../../src/commit/completion.rs"]
 mod completion;
-#[path = "../../src/log/group_commit/gathering.rs"]
+#[path = "../../src/commit/gathering.rs"]
 mod gathering;
-#[path = "../../src/log/group_commit/journal.rs"]
+#[path = "../../src/commit/journal.rs"]
 mod journal;
 #[allow(dead_code, reason = "the crate uses all of it")]
-#[path = "../../src/log/group_commit/queue.rs"]
+#[path = "../../src/commit/queue.rs"]
 mod queue;
-#[path = "../../src/log/group_commit/request.rs"]
+#[path = "../../src/commit/request.rs"]
 mod request;
-#[path = "../../src/log/group_commit/state.rs"]
+#[path = "../../src/commit/state.rs"]
 mod state;
 mod sync;
-#[path = "../../src/log/group_commit/waiters.rs"]
+#[path = "../../src/commit/waiters.rs"]
 mod waiters;
 
 use std::collections::HashMap;

@@ -2,7 +2,7 @@
 //! log's last term at the end of the log, and may raise the commit index.
 //!
 //! An extension needs no copy of the group's state and few checks, and so takes fewer instructions
-//! than the general path, [`batch::encode`](super::encode). [`end_after`] compares the write with
+//! than the general path, [`super::encode`]. [`end_after`] compares the write with
 //! the state, and [`encode`] then encodes it without access to the state.
 //!
 //! Gain: an append of one entry takes 12 % fewer instructions with one group, and 18 % fewer with
@@ -15,10 +15,10 @@
 
 use std::sync::Arc;
 
-use super::{
-    AppendedRun, Effect, EncodedWrite, INDEX_MAX, SyncNeed, Write, has_same_term_and_vote,
-    is_conf_change,
-};
+use super::checks::{INDEX_MAX, has_same_term_and_vote, is_conf_change};
+use super::encoded::{AppendedRun, Effect, EncodedWrite};
+use super::request::Write;
+use crate::commit::demand::SyncNeed;
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
@@ -217,7 +217,7 @@ pub(crate) fn equals_general(
     write: &Write<'_>,
     encoded: &EncodedWrite,
 ) -> bool {
-    let Ok(general) = super::encode(db, keys.group, state, write) else {
+    let Ok(general) = super::encode::encode(db, keys.group, state, write) else {
         return false;
     };
     let Effect::Extend { byte_ranges, .. } = &encoded.effect else {

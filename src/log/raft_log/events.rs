@@ -2,9 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use crate::commit::Committed;
 use crate::error::Error;
-use crate::log::batch::Replacement;
-use crate::log::group_commit::Committed;
+use crate::log::batch::encoded::Replacement;
 use crate::log::group_state::GroupState;
 
 pub(super) fn group_loaded(group: u64, state: &GroupState) {

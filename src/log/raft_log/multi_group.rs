@@ -18,12 +18,15 @@ use std::sync::atomic::Ordering;
 use parking_lot::MutexGuard;
 
 use super::{LogMemory, RaftLog, acknowledge, events};
+use crate::commit::demand::{Demand, SyncNeed};
+use crate::commit::{Caller, GroupCommit, Reserved};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
+use crate::log::batch::encode::{encode, encode_destroy};
+use crate::log::batch::encoded::EncodedWrite;
 use crate::log::batch::extension::ExtensionKeys;
-use crate::log::batch::{self, Demand, EncodedWrite, SyncNeed, Write};
-use crate::log::group_commit::{Caller, GroupCommit, Reserved};
+use crate::log::batch::request::Write;
 use crate::rocks::db::Db;
 
 /// The estimated size of the deletions that destroy a group.
@@ -198,7 +201,7 @@ impl<'a> MultiGroupWrite<'a> {
         let encoded = match previous_part {
             Some(part) => {
                 let state = log.state(|published| part.encoded.next_state(published));
-                batch::encode(&log.db, log.group, &state, write)?
+                encode(&log.db, log.group, &state, write)?
             }
             None => log.encode(&mut group.writer, write)?,
         };
@@ -217,7 +220,7 @@ impl<'a> MultiGroupWrite<'a> {
 
     /// Encodes the destruction of a group. `log` is `None` if the group is not open.
     fn add_destroy(&mut self, db: &Db, group: u64, log: Option<&RaftLog>) -> Result<()> {
-        self.changes.push(batch::encode_destroy(db, group)?);
+        self.changes.push(encode_destroy(db, group)?);
         self.destroyed_ids.push(group);
 
         // The snapshot files are deleted afterwards, so the write must be durable (invariant 4).

@@ -10,7 +10,7 @@ use crate::files::snapshot::reader::{SnapshotReader, read_all};
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::files::snapshot::{SnapshotId, SnapshotReference};
 use crate::format::record::{self, SnapshotRecord};
-use crate::log::batch::IncomingSnapshot;
+use crate::log::batch::request::IncomingSnapshot;
 use crate::rocks::space::rule::BulkWrite;
 
 impl RaftLog {

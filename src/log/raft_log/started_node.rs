@@ -9,7 +9,7 @@ use raft::Ready;
 use super::RaftLog;
 use crate::error::{Error, Result};
 use crate::format::record::{ConfState, HardState, SnapshotRecord};
-use crate::log::batch::{IncomingSnapshot, Write};
+use crate::log::batch::request::{IncomingSnapshot, Write};
 use crate::log::group_state::GroupState;
 use crate::log::member_history::ObservedChange;
 use crate::log::safeguards::StartedNode;

@@ -12,7 +12,7 @@ use super::{OwnedFamilies, sst_bytes, sst_data_bytes_max};
 use crate::error::{ErrorKind, Result};
 use crate::files::snapshot::reference_of;
 use crate::format::rows::{self, Decoder};
-use crate::log::batch::ImportStep;
+use crate::log::batch::request::ImportStep;
 use crate::log::group_state::GroupState;
 use crate::log::safeguards;
 use crate::rocks::records::application::{RowBuffer, RowChange};

@@ -10,6 +10,7 @@
 //! callback. A write or sync that fails poisons the store.
 
 mod completion;
+pub(crate) mod demand;
 mod gathering;
 mod journal;
 mod queue;
@@ -27,11 +28,11 @@ use std::time::{Duration, Instant};
 use crate::config::{FsyncPolicy, StoreOptions};
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
-use crate::log::batch::{Demand, SyncNeed};
 use crate::metrics;
 use crate::rocks::db::Db;
 use crate::rocks::space::LARGE_DATA_BYTES;
 use crate::thread::{join, spawn};
+use demand::{Demand, SyncNeed};
 use journal::{Backlog, Journal, Wait};
 use queue::{CommitQueue, Limits};
 pub(crate) use request::Caller;
