@@ -1,5 +1,5 @@
 //! Resolves which file of a crate imports from which other. A name counts to the file that defines
-//! it, regardless of re-exports.
+//! it, regardless of re-exports. The `use` of a whole module counts to the file of that module.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use petgraph::algo::tarjan_scc;
 use petgraph::graphmap::DiGraphMap;
 
-use super::source::{self, Name, Source};
+use super::source::{self, Import, Name, Source};
 
 /// The modules of a crate; the first is its root.
 pub struct Modules(Vec<Module>);
@@ -96,12 +96,11 @@ impl Modules {
     pub fn imports(&self) -> Imports {
         let mut imports = Imports::new();
         for (own, module) in self.0.iter().enumerate() {
-            for name in module.source.paths() {
-                if let Some(Found::Item(definer)) = self.resolve(own, &name.path, &mut Vec::new())
-                    && self.0[definer].file != module.file
-                {
-                    let files = (module.file.clone(), self.0[definer].file.clone());
-                    imports.entry(files).or_default().push(name.line);
+            for (imported, line) in self.imported_by(own) {
+                let imported_file = &self.0[imported].file;
+                if *imported_file != module.file {
+                    let files = (module.file.clone(), imported_file.clone());
+                    imports.entry(files).or_default().push(line);
                 }
             }
         }
@@ -111,6 +110,27 @@ impl Modules {
             lines.dedup();
         }
         imports
+    }
+
+    /// Returns the modules from which the module `own` imports, each with the importing line.
+    fn imported_by(&self, own: usize) -> Vec<(usize, usize)> {
+        let source = &self.0[own].source;
+        let target_of = |name: &Name| self.resolve(own, &name.path, &mut Vec::new());
+
+        let mut imported = Vec::new();
+        for Import { target, .. } in &source.imports {
+            if let Some(Found::Item(module) | Found::Module(module)) = target_of(target) {
+                imported.push((module, target.line));
+            }
+        }
+
+        // In the code, a path that ends at a module is a variable with the name of that module.
+        for name in &source.names {
+            if let Some(Found::Item(module)) = target_of(name) {
+                imported.push((module, name.line));
+            }
+        }
+        imported
     }
 
     /// Finds the target of a path that is written in the module `from`. Returns `None` for names of

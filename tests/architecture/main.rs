@@ -205,6 +205,24 @@ fn circles_of_several_crates_are_named() {
     );
 }
 
+/// Tests the checker itself. options.rs imports the module `members`, but calls only a function of
+/// its child, which imports nothing.
+#[test]
+fn import_of_whole_module_closes_circle() {
+    let files = in_memory(&[
+        ("lib.rs", "mod members; mod options;"),
+        (
+            "options.rs",
+            "use super::members;\npub fn check() { members::data::check() }",
+        ),
+        ("members.rs", "pub mod data;\nuse crate::options::check;"),
+        ("members/data.rs", "pub fn check() {}"),
+    ]);
+
+    let imports = Modules::read(Path::new("lib.rs"), &files).imports();
+    assert_eq!(circles(&imports), [["members.rs", "options.rs"]]);
+}
+
 /// Tests the checker itself. high.rs imports low.rs, and only the unit tests of low.rs import
 /// high.rs, which must not count as a circle.
 #[test]

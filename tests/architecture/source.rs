@@ -40,12 +40,6 @@ pub fn read(text: &str) -> syn::Result<Source> {
 }
 
 impl Source {
-    /// Returns all paths, of imports and in the code.
-    pub fn paths(&self) -> impl Iterator<Item = &Name> {
-        let imports = self.imports.iter().map(|import| &import.target);
-        imports.chain(&self.names)
-    }
-
     fn add_use(&mut self, prefix: &[String], tree: &UseTree) {
         let with = |name: String| [prefix, &[name]].concat();
         match tree {
