@@ -26,11 +26,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::config::{FsyncPolicy, StoreOptions};
+use crate::db::Db;
+use crate::db::space::LARGE_DATA_BYTES;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
 use crate::metrics;
-use crate::rocks::db::Db;
-use crate::rocks::space::LARGE_DATA_BYTES;
 use crate::thread::{join, spawn};
 use demand::{Demand, SyncNeed};
 use journal::{Backlog, Journal, Wait};

@@ -4,12 +4,12 @@
 
 use std::ops::ControlFlow;
 
+use crate::db::Db;
+use crate::db::records::check_len;
 use crate::error::{CorruptionKind, Result};
 use crate::format::keys;
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::db::Db;
-use crate::rocks::records::check_len;
 
 /// Adds a put of the record `name` to `changes`, or its deletion if `value` is `None`.
 pub(crate) fn encode(

@@ -15,9 +15,8 @@ use std::time::Instant;
 
 use raft::eraftpb::EntryType;
 
+use crate::db::Db;
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::snapshot::SnapshotDir;
-use crate::files::snapshot::reader;
 use crate::format::keys::{self, Meta};
 use crate::format::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotFile,
@@ -28,7 +27,8 @@ use crate::log::member_history::MemberHistory;
 use crate::log::metadata;
 use crate::log::safeguards::Safeguards;
 use crate::log::term_index::TermIndex;
-use crate::rocks::db::Db;
+use crate::snapshots::SnapshotDir;
+use crate::snapshots::reader;
 
 /// A load that decodes at least this many entries is logged at the info level. Shorter loads use
 /// the debug level, because a store can have thousands of groups.

@@ -37,14 +37,14 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::config::ScrubPolicy;
+use crate::db::Db;
+use crate::db::health::scrub::ScrubPosition;
 use crate::error::{Error, Result};
 use crate::files::fs::forget_cached_pages;
 use crate::format::keys::{self, Key};
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::corruption::LogCheck;
 use crate::log::recovery;
-use crate::rocks::db::Db;
-use crate::rocks::health::scrub::ScrubPosition;
 use crate::thread::{join, spawn};
 
 /// The name of the file in the snapshot directory that stores the position of the pass.

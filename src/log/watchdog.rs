@@ -8,9 +8,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::db::Db;
+use crate::db::wal::timer::{CallTimer, SLOW_CALL};
 use crate::error::Result;
-use crate::rocks::db::Db;
-use crate::rocks::wal::timer::{CallTimer, SLOW_CALL};
 use crate::thread::{join, spawn};
 
 /// The time between two checks.

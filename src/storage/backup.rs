@@ -17,6 +17,9 @@ use std::path::Path;
 use self::report::BackupReport;
 use super::RaftStore;
 use crate::commit::demand::SyncNeed;
+use crate::db::Db;
+use crate::db::offline;
+use crate::db::open::contents::{check_destination, classify};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
@@ -26,12 +29,9 @@ use crate::files::fs::{
     list, list_if_present, make_dir, make_private, remove_file, sync_dir,
 };
 use crate::files::incremental;
-use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery::{self, Depth};
-use crate::rocks::db::Db;
-use crate::rocks::offline;
-use crate::rocks::open::contents::{check_destination, classify};
-use crate::rocks::wal::files as wal_files;
+use crate::rocksdb_files::wals;
+use crate::snapshots::{SnapshotDir, is_final};
 
 /// # Backups
 impl RaftStore {
@@ -382,7 +382,7 @@ fn lost_writes_to_corruption(error: Error, dir: &Path) -> Error {
 
     // If no WAL can be listed, the error names the directory of the database.
     let mut place = dir.join(DATABASE_DIR);
-    if let Some((_, newest)) = wal_files::list(&place).unwrap_or_default().pop() {
+    if let Some((_, newest)) = wals::list(&place).unwrap_or_default().pop() {
         place = newest;
     }
     Error::corruption(

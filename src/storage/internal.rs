@@ -3,14 +3,14 @@
 use raft::eraftpb::ConfState;
 
 use super::{RaftMachineStorage, RaftStore};
+use crate::db::health::scrub::ScrubPosition;
 use crate::error::Result;
-use crate::rocks::health::scrub::ScrubPosition;
 
 #[doc(hidden)]
 impl RaftStore {
     /// Returns the database itself, for tests that corrupt or flush it.
     #[cfg(feature = "tools")]
-    pub fn raw_database(&self) -> &crate::rocks::db::Database {
+    pub fn raw_database(&self) -> &crate::db::Database {
         self.inner.db.families.rocks()
     }
 

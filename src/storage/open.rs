@@ -9,17 +9,17 @@ use std::sync::Arc;
 use super::backup::check_restored;
 use super::{RaftMachineStorage, RaftStore};
 use crate::config::{StoreOptions, SyncMarkerPolicy};
+use crate::db::door::assemble::OpenMode;
+use crate::db::door::borrowed::History;
+use crate::db::open::apply::PlannedOpen;
+use crate::db::open::contents::{self, IfMissing};
+use crate::db::{Database, Db};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{canonical, check_directory_path, default_snapshot_dir};
-use crate::files::snapshot::SnapshotDir;
 use crate::log::recovery;
-use crate::rocks::db::assemble::OpenMode;
-use crate::rocks::db::borrowed::History;
-use crate::rocks::db::{Database, Db};
-use crate::rocks::open::apply::PlannedOpen;
-use crate::rocks::open::contents::{self, IfMissing};
+use crate::snapshots::SnapshotDir;
 
 /// The store that a constructor accepts.
 #[derive(Clone, Copy, PartialEq)]

@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 
 use super::{Batch, RaftMachineStorage, StoreInner};
 use crate::commit::demand::SyncNeed;
+use crate::db::Db;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
-use crate::rocks::db::Db;
-use crate::rocks::db::empty_ranges::{EmptyRangeCache, EmptyRanges};
-use crate::rocks::db::reader::DatabaseReader;
+use crate::rows::empty_ranges::{EmptyRangeCache, EmptyRanges};
+use crate::rows::reader::DatabaseReader;
 
 /// The bytes that an SST file adds to a row: sequence number, lengths, filter and index.
 const SST_ROW_OVERHEAD_BYTES: u64 = 16;

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::db::offline;
+use crate::db::open::contents::{check_destination, require_store};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::Result;
@@ -11,8 +13,6 @@ use crate::files::fs::{
     default_snapshot_dir, make_dir,
 };
 use crate::files::wal_dir;
-use crate::rocks::offline;
-use crate::rocks::open::contents::{check_destination, require_store};
 use crate::storage::backup::report::BackupReport;
 use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, name_originals};
 

@@ -34,17 +34,17 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::config::{COLUMN_FAMILIES, has_segments};
+use crate::db::Db;
 use crate::error::{Error, Result};
-use crate::files::snapshot::SnapshotDir;
-use crate::files::snapshot::reader;
 use crate::format::keys::{self, Meta};
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 use crate::log::group_state::GroupState;
 use crate::log::recovery;
-use crate::rocks::db::Db;
-use crate::rocks::tools::rewrite;
+use crate::snapshots::SnapshotDir;
+use crate::snapshots::reader;
 use crate::storage::supply::{EntryId, SuppliedEntries};
+use crate::tools::rewrite;
 
 /// Consecutive corrupt or missing entries, which another node can supply.
 #[derive(Clone, Debug, PartialEq, Eq)]

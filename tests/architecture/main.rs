@@ -21,7 +21,7 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "metrics memory error thread config format files rocks commit log storage catch_ups \
+        "metrics memory error thread config format files snapshots rocksdb_files db rows commit log storage catch_ups \
          tools",
     ),
     (

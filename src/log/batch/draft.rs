@@ -12,6 +12,9 @@ use super::checks::{
 use super::encoded::{AppendedRun, AppendedRuns};
 use super::members::check_members;
 use super::request::{Compact, ImportStep, IncomingSnapshot, RareParts, Rewind, Write};
+use crate::db::Db;
+use crate::db::records::check_len;
+use crate::db::segments::POINT_DELETES_MAX;
 use crate::error::{Error, Reason, Result};
 use crate::format::record::{self, ConfState, HardState, SnapshotRecord};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
@@ -19,9 +22,6 @@ use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
 use crate::log::term_index::TermIndex;
-use crate::rocks::db::Db;
-use crate::rocks::records::check_len;
-use crate::rocks::segments::POINT_DELETES_MAX;
 
 /// The most entries that a truncation deletes one by one. Only a longer tail gets a range
 /// tombstone, because such a tombstone slows down every later read across it.

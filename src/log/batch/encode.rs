@@ -8,10 +8,10 @@ use super::encoded::{Effect, EncodedWrite, Replacement};
 use super::request::{RareParts, Write};
 use super::states::put_state_records;
 use crate::commit::demand::SyncNeed;
+use crate::db::Db;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{BatchEncoder, EncodedBatch};
 use crate::log::group_state::{GroupState, Violation};
-use crate::rocks::db::Db;
 
 /// Validates `write` against `state` and encodes it.
 ///

@@ -19,13 +19,13 @@ use super::checks::{INDEX_MAX, has_same_term_and_vote, is_conf_change};
 use super::encoded::{AppendedRun, Effect, EncodedWrite};
 use super::request::Write;
 use crate::commit::demand::SyncNeed;
+use crate::db::Db;
+use crate::db::records::check_len;
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
-use crate::rocks::db::Db;
-use crate::rocks::records::check_len;
 
 /// The keys that the extensions of one group write. They are encoded once and then reused.
 pub(crate) struct ExtensionKeys {

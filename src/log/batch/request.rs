@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
 use super::ready::Expectations;
-use crate::files::snapshot::writer::StagedSnapshot;
+use crate::db::records::application::ApplicationChange;
 use crate::format::record::{ConfState, HardState, SnapshotRecord};
 use crate::format::rows;
-use crate::rocks::records::application::ApplicationChange;
+use crate::snapshots::writer::StagedSnapshot;
 
 /// The contents of one write; empty by default.
 ///

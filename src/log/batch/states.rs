@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::db::Db;
+use crate::db::format_record::random_id;
 use crate::error::Result;
 use crate::format::keys;
 use crate::format::record::{
@@ -10,8 +12,6 @@ use crate::format::record::{
 };
 use crate::format::write_batch::BatchEncoder;
 use crate::log::group_state::GroupState;
-use crate::rocks::db::Db;
-use crate::rocks::format_record::random_id;
 
 /// Adds the state records that differ from `old` to the changes, and deletes the record of a
 /// discarded snapshot. A new group gets its random creation id here, and all state records.

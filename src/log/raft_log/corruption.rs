@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use super::RaftLog;
+use crate::db::records::entries::Caching;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::evict_from_page_cache;
-use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
-use crate::rocks::records::entries::Caching;
+use crate::snapshots::reader::SnapshotReader;
 
 /// The most entries that one step of a check reads. With tiny entries, the limit in bytes alone
 /// would allow a large allocation.

@@ -20,14 +20,14 @@ use parking_lot::MutexGuard;
 use super::{LogMemory, RaftLog, acknowledge, events};
 use crate::commit::demand::{Demand, SyncNeed};
 use crate::commit::{Caller, GroupCommit, Reserved};
+use crate::db::Db;
 use crate::error::{Error, Reason, Result};
-use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::encode::{encode, encode_destroy};
 use crate::log::batch::encoded::EncodedWrite;
 use crate::log::batch::extension::ExtensionKeys;
 use crate::log::batch::request::Write;
-use crate::rocks::db::Db;
+use crate::snapshots::SnapshotDir;
 
 /// The estimated size of the deletions that destroy a group.
 const DESTROY_BYTES: usize = 512;

@@ -11,6 +11,7 @@ use parking_lot::RwLockReadGuard;
 use raft::eraftpb::Entry;
 
 use super::{LogMemory, RaftLog};
+use crate::db::records::entries::Caching;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
@@ -18,7 +19,6 @@ use crate::log::entry_cache::EntryCache;
 use crate::log::fetch_result::FetchResult;
 use crate::log::term_index::TermIndex;
 use crate::metrics;
-use crate::rocks::records::entries::Caching;
 
 /// The most entries for which a read allocates memory in advance.
 const FETCH_CAPACITY_MAX: u64 = 1024;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use raft::eraftpb::SnapshotMetadata;
 
 use super::{RaftLog, events};
+use crate::db::space::rule::BulkWrite;
 use crate::error::{Error, Result};
-use crate::files::snapshot::reader::{SnapshotReader, read_all};
-use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
-use crate::files::snapshot::{SnapshotId, SnapshotReference};
 use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::request::IncomingSnapshot;
-use crate::rocks::space::rule::BulkWrite;
+use crate::snapshots::reader::{SnapshotReader, read_all};
+use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
+use crate::snapshots::{SnapshotId, SnapshotReference};
 
 impl RaftLog {
     /// Creates a snapshot file for this group, and returns the writer for its data. The file

@@ -2,9 +2,9 @@
 
 use prost::Message as _;
 
+use crate::db::Db;
 use crate::error::Result;
 use crate::log::{metadata, recovery};
-use crate::rocks::db::Db;
 
 /// The name of the metadata record in which a `DurableNode` keeps its identity.
 const NODE_RECORD: &[u8] = b"durable-node";

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use crate::config::StoreOptions;
+use crate::db::Db;
 use crate::error::{Error, Result};
 use crate::files::fs::{canonical, list_if_present, snapshot_dir_of_family, write_whole};
 use crate::files::mounts::is_mount_root;
-use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery;
-use crate::rocks::db::Db;
+use crate::snapshots::{SnapshotDir, is_final};
 
 /// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
 const OWNER_FILE: &str = "store-id";

@@ -9,14 +9,14 @@ use std::io::{self, Read, Seek};
 use crc32c::{Crc32cReader, Crc32cWriter};
 
 use super::{OwnedFamilies, sst_bytes, sst_data_bytes_max};
+use crate::db::records::application::{RowBuffer, RowChange};
+use crate::db::space::rule::BulkWrite;
 use crate::error::{ErrorKind, Result};
-use crate::files::snapshot::reference_of;
 use crate::format::rows::{self, Decoder};
 use crate::log::batch::request::ImportStep;
 use crate::log::group_state::GroupState;
 use crate::log::safeguards;
-use crate::rocks::records::application::{RowBuffer, RowChange};
-use crate::rocks::space::rule::BulkWrite;
+use crate::snapshots::reference_of;
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The size of one write of an import.

@@ -3,9 +3,9 @@
 //! Both steps are safe only because the family has no other writer: the replacement of a range by
 //! the keys that it has now, and the record of that range as empty.
 
-use crate::rocks::db::empty_ranges::EmptyRanges;
-use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::records::application::{ApplicationChange, KeyRange, RowChange};
+use crate::db::records::application::{ApplicationChange, KeyRange, RowChange};
+use crate::rows::empty_ranges::EmptyRanges;
+use crate::rows::reader::DatabaseReader;
 
 /// The most bytes that the deletions of single keys add to a write, for each family.
 const ADDED_BYTES_MAX: u64 = 4 << 20;

@@ -1,0 +1,72 @@
+//! The files of a database's WALs.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crate::error::{Error, Result, RocksOp};
+use crate::files::fs;
+use crate::rocksdb_files::wals::list;
+
+/// Returns the number of the first WAL that recovery reads.
+pub(crate) fn min_wal_number(rocks: &rocksdb::DB) -> Result<u64> {
+    let property = rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
+    let number = rocks.property_int_value(property);
+    Ok(number.map_err(Error::rocks(RocksOp::Read))?.unwrap_or(0))
+}
+
+/// Shortens a file to `len` bytes, and syncs it.
+pub(crate) fn cut_file(path: &Path, len: u64) -> Result<()> {
+    let cut = || {
+        let file = File::options().write(true).open(path)?;
+        file.set_len(len)?;
+        file.sync_all()
+    };
+    cut().map_err(|e| Error::io("cut", path, e))
+}
+
+/// A guard that deletes the old WALs and empties the newest one when it is dropped, after RocksDB
+/// has closed. This speeds up the next open: a recycled WAL is full of old records, which the open
+/// would have to read to tell them from new ones.
+///
+/// Invariant: the guard is armed only after the last write and flush, when the MANIFEST durably
+/// says that recovery begins with the newest WAL. That WAL has no record then, and the MANIFEST has
+/// no length for it. It is therefore harmless if a crash undoes any part of the cleanup.
+#[derive(Default)]
+pub(crate) struct StaleWals {
+    /// The directory of the WALs, and the number of the newest one. Set once the guard is armed.
+    newest: OnceLock<(PathBuf, u64)>,
+}
+
+impl StaleWals {
+    /// Enables the cleanup of the WALs in `dir`, of which the newest has the number `newest`. Call
+    /// this only after the last write and flush. Without this call, dropping the guard does
+    /// nothing.
+    pub(crate) fn arm(&self, dir: &Path, newest: u64) {
+        self.newest.get_or_init(|| (dir.to_owned(), newest));
+    }
+
+    /// Deletes the old WALs and truncates the newest one, if the guard is armed.
+    fn empty(&self) -> Result<()> {
+        let Some((dir, newest)) = self.newest.get() else {
+            return Ok(());
+        };
+
+        for (number, path) in list(dir)? {
+            if number < *newest {
+                fs::remove_file(&path)?;
+            } else if number == *newest {
+                cut_file(&path, 0)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for StaleWals {
+    fn drop(&mut self) {
+        if let Err(e) = self.empty() {
+            log::warn!("the next open will read old WALs: {e}");
+        }
+    }
+}

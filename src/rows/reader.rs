@@ -1,0 +1,169 @@
+//! Read access to an open store's column families.
+
+use std::path::Path;
+
+use parking_lot::Mutex;
+use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
+
+use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
+use super::scan::{Scan, ScanSource};
+use crate::db::Db;
+use crate::db::records::application::KeyRange;
+use crate::error::Result;
+pub use crate::rows::scan::Row;
+
+/// Reads the application's column families; see
+/// [`RaftStore::database`](crate::RaftStore::database). Nothing can be written through it.
+pub struct DatabaseReader<'a> {
+    db: &'a Db,
+    /// `None` if each read sees the newest state.
+    snapshot: Option<Snapshot<'a>>,
+    /// Only the reader of a family's owner has a cache.
+    cache: Option<&'a EmptyRangeCache>,
+}
+
+impl<'a> DatabaseReader<'a> {
+    pub(crate) fn new(db: &'a Db) -> Self {
+        DatabaseReader {
+            db,
+            snapshot: None,
+            cache: None,
+        }
+    }
+
+    /// Returns a reader whose scans use and extend `cache`.
+    pub(crate) fn with_cache(db: &'a Db, cache: &'a EmptyRangeCache) -> Self {
+        DatabaseReader {
+            db,
+            snapshot: None,
+            cache: Some(cache),
+        }
+    }
+
+    /// Returns the directory of the RocksDB database.
+    pub fn path(&self) -> &'a Path {
+        self.db.families.path()
+    }
+
+    /// Returns a reader of the present state, without later writes. RocksDB keeps replaced values
+    /// on disk until the reader is dropped.
+    pub fn pinned(&self) -> DatabaseReader<'a> {
+        DatabaseReader {
+            db: self.db,
+            snapshot: Some(self.db.families.rocks.snapshot()),
+            cache: None,
+        }
+    }
+
+    /// Returns the value of `key`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the database has no such column
+    /// family. [`ErrorKind::Failed`](crate::ErrorKind::Failed),
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the value cannot be read.
+    pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let handle = self.db.records.application_family(family)?;
+        let value = self
+            .db
+            .families
+            .rocks
+            .get_cf_opt(&handle, key, &self.options());
+        value.map_err(|e| self.db.health.read_failed(family, e))
+    }
+
+    /// Returns the rows whose keys are in `range`, in the order of their keys: `..`, `low..high`,
+    /// or [`PrefixRange`](rocksdb::PrefixRange).
+    ///
+    /// If scans keep passing many deleted keys, the store compacts the family in the background.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get), also for each row.
+    pub fn scan(
+        &self,
+        family: &str,
+        range: impl IterateBounds,
+    ) -> Result<impl Iterator<Item = Result<Row>>> {
+        self.scan_from(family, range, Direction::Forward)
+    }
+
+    /// Returns the same rows as [`scan`](Self::scan), from the last key to the first.
+    ///
+    /// # Errors
+    /// As `scan`.
+    pub fn scan_reverse(
+        &self,
+        family: &str,
+        range: impl IterateBounds,
+    ) -> Result<impl Iterator<Item = Result<Row>>> {
+        self.scan_from(family, range, Direction::Reverse)
+    }
+
+    /// Returns the rows in `range`, in ascending or descending order.
+    fn scan_from(
+        &self,
+        family: &str,
+        range: impl IterateBounds,
+        direction: Direction,
+    ) -> Result<impl Iterator<Item = Result<Row>>> {
+        // Avoid `KeyRange::new`, which compares the ends bytewise. A family of a borrowed database
+        // can have another order.
+        let (start, end) = range.into_bounds();
+        let start = start.unwrap_or_default();
+        let keys = KeyRange { start, end };
+
+        let source = ScanSource {
+            db: self.db,
+            family,
+            snapshot: self.snapshot.as_ref(),
+            empty_ranges: self.empty_ranges(family),
+        };
+        Scan::new(source, keys, direction)
+    }
+
+    /// Returns the cache of the key ranges in which a family has no rows. Returns `None` unless
+    /// this reader belongs to the family's only writer.
+    fn empty_ranges(&self, family: &str) -> Option<&'a Mutex<EmptyRanges>> {
+        self.cache?.of_family(family)
+    }
+
+    /// Passes all rows of a family to `visit`, without copying or caching them.
+    pub(crate) fn visit_rows(
+        &self,
+        family: &str,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        /// Saves a system call for each small block.
+        const READAHEAD_LEN: usize = 256 << 10;
+
+        let mut options = self.options();
+        options.set_total_order_seek(true);
+        options.fill_cache(false);
+        options.set_readahead_size(READAHEAD_LEN);
+        let handle = self.db.records.application_family(family)?;
+        let mut rows = self.db.families.rocks.raw_iterator_cf_opt(&handle, options);
+
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            visit(key, value)?;
+            rows.next();
+        }
+        rows.status()
+            .map_err(|e| self.db.health.read_failed(family, e))
+    }
+
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        if let Some(snapshot) = &self.snapshot {
+            options.set_snapshot(snapshot);
+        }
+        options
+    }
+}
+
+impl std::fmt::Debug for DatabaseReader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DatabaseReader")
+            .field("path", &self.path())
+            .finish_non_exhaustive()
+    }
+}
