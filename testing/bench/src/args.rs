@@ -54,22 +54,6 @@ pub struct CompareArgs {
     pub smoke: bool,
 }
 
-/// Arguments of the commands in which a store with an option and one without it take turns.
-#[derive(Args)]
-pub struct TurnArgs {
-    /// Directory for the stores; all files are removed afterwards
-    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
-    pub dir: PathBuf,
-
-    /// Turns per store
-    #[arg(long, value_name = "N", default_value_t = 21, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub rounds: u32,
-
-    /// Seed of the order of turns
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub seed: u64,
-}
-
 /// Arguments of `soak`.
 #[derive(Args)]
 pub struct SoakArgs {

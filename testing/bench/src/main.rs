@@ -7,8 +7,6 @@
 mod args;
 mod child;
 mod clients;
-mod commands;
-mod compression;
 mod contenders;
 mod entries;
 mod heap;
@@ -16,21 +14,19 @@ mod logs;
 mod memory;
 mod outcome;
 mod report;
-mod rows;
 mod scenarios;
 mod settings;
 mod soak;
 mod steady;
 mod summary;
 mod targets;
-mod wal_dir;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{CompareArgs, SoakArgs, TurnArgs};
+use crate::args::{CompareArgs, SoakArgs};
 
 /// Measures raft-rocks and its peers on this machine.
 #[derive(Parser)]
@@ -51,21 +47,8 @@ enum Command {
         #[arg(default_value = "target/bench/compare.json")]
         results: PathBuf,
     },
-    /// Measures the CPU time, messages and writes of a command on three DurableNodes
-    Commands(commands::CommandsArgs),
-    /// Compares the CPU time and written bytes of a RowMachine with those of a tuned RocksDB
-    Rows(rows::RowsArgs),
     /// Measures the memory of a restart, of the indexes of rows, and of asynchronous reads
     Memory(memory::MemoryArgs),
-    /// Measures appends with and without compressed entries
-    Compression(TurnArgs),
-    /// Measures appends on a busy disk, with the WALs there and on a second disk
-    WalDir {
-        #[command(flatten)]
-        turns: TurnArgs,
-        /// Directory on another disk of the same kind as that of --dir
-        second_disk: PathBuf,
-    },
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
     /// Compares storage engines, or builds of this one, under a steady load and at their start
@@ -85,11 +68,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
-        Command::Commands(args) => commands::run(&args),
-        Command::Rows(args) => rows::run(&args),
         Command::Memory(args) => memory::run(&args),
-        Command::Compression(args) => compression::run(&args),
-        Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),
         Command::SteadyRun(args) => steady::run(&args),

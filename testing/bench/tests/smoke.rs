@@ -232,33 +232,6 @@ fn compare_refuses_invalid_selection() {
     assert!(!dir.path().join("compare.json").exists());
 }
 
-#[test]
-fn commands_of_a_burst_share_their_messages_and_writes() {
-    let dir = new_dir();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
-    command.args(["commands", "--bursts=3", "--rounds=1", "--dir"]);
-
-    let output = command.arg(dir.path()).output().unwrap();
-
-    let table = String::from_utf8_lossy(&output.stdout);
-    // The row has the costs per command: 8 messages and 3 writes of the leader for a burst of 64.
-    assert!(table.ends_with("| 0.12 | 0.05 |\n"), "{output:?}");
-}
-
-/// The command fails if a read misses its rows, or if the contenders differ at the end.
-#[test]
-fn rows_prints_a_line_for_each_operation() {
-    let dir = new_dir();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
-    command.args(["rows", "--thousands=1", "--dir"]);
-
-    let output = command.arg(dir.path()).output().unwrap();
-
-    assert!(output.status.success(), "{output:?}");
-    let table = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(table.lines().skip(2).count(), 6, "{table}");
-}
-
 /// The command fails if a node does not apply its log, or if a read is not deferred.
 #[test]
 fn memory_prints_a_line_for_each_case() {
@@ -283,23 +256,6 @@ fn soak_runs_on_a_minimal_load() {
 
     assert!(output.status.success(), "{output:?}");
     assert!(dir.path().join("target/bench/soak.svg").exists());
-}
-
-#[test]
-fn compression_and_wal_dir_print_a_row_for_each_case() {
-    let dir = new_dir();
-    for (args, cases) in [
-        ("compression --rounds 1", 6),
-        ("wal-dir --rounds 1 second", 4),
-    ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
-        command.args(args.split(' ')).current_dir(&dir);
-        let output = command.output().unwrap();
-
-        assert!(output.status.success(), "{output:?}");
-        let table = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(table.lines().skip(2).count(), cases, "{table}");
-    }
 }
 
 #[test]
