@@ -79,7 +79,7 @@ fn examples() -> Vec<Error> {
         Error(Reason::AlreadyInitialized { group: 1 }),
         Error(Reason::GroupDestroyed { group: 1 }),
         Error(Reason::UnrestoredBackup { path: "backups/monday".into() }),
-        Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }),
+        Error(Reason::BatchRefused { group: 7, source: Reason::Gap { last: 4, first: 9 }.into() }),
     ]
 }
 
@@ -124,7 +124,7 @@ fn each_error_has_its_text_and_the_documented_class() {
     // Each variant has one `#[error(..)]` attribute. Examples of the same variant are adjacent, so
     // `dedup` leaves one of each.
     covered_variants.dedup();
-    let variants = include_str!("../../src/error.rs")
+    let variants = include_str!("../../src/error/reason.rs")
         .matches("#[error(")
         .count();
     assert_eq!(covered_variants.len(), variants, "a variant has no example");
@@ -156,13 +156,27 @@ fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
     let op = "create";
     let path = "file".into();
     let source = full();
-    let source = Box::new(Error(Reason::Io { op, path, source }));
-    assert_eq!(source.group(), None);
+    let part = Error(Reason::Io { op, path, source });
+    assert_eq!(part.group(), None);
 
+    let source = Box::new(part.0);
     let error = Error(Reason::BatchRefused { group: 7, source });
     assert_eq!(error.group(), Some(7));
     assert_eq!(error.kind(), ErrorKind::StorageFull);
     assert_eq!(error.io_error().unwrap().kind(), io::ErrorKind::StorageFull);
+}
+
+#[test]
+fn refused_batch_has_the_index_and_the_remedy_of_its_corrupt_part() {
+    let part = examples().into_iter().find(Error::is_corruption).unwrap();
+    let text_of_part = part.to_string();
+    assert_ne!(text_of_part, part.facts());
+
+    let source = Box::new(part.0);
+    let error = Error(Reason::BatchRefused { group: 7, source });
+
+    assert_eq!(error.index(), Some(17));
+    assert!(error.to_string().ends_with(&text_of_part), "{error}");
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
     let Error(Reason::BatchRefused { group: 1, source }) = &error else {
         panic!("{error}");
     };
-    assert!(matches!(**source, Error(Reason::Gap { last: 0, first: 2 })));
+    assert!(matches!(**source, Reason::Gap { last: 0, first: 2 }));
     assert!(!error.is_fatal());
 
     assert_eq!(a.log_range(), 1..1);
@@ -135,10 +135,7 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     let Err(Error(Reason::BatchRefused { group: 3, source })) = batch.write() else {
         panic!("not refused");
     };
-    assert!(matches!(
-        *source,
-        Error(Reason::GroupDestroyed { group: 3 })
-    ));
+    assert!(matches!(*source, Reason::GroupDestroyed { group: 3 }));
     assert!(store.groups().unwrap().is_empty());
 }
 

@@ -33,26 +33,30 @@ pub(super) enum Refusal {
 impl Refusal {
     /// Returns the refusal that matches an error of the store; `None` for failures.
     pub(super) fn of(error: &Error) -> Option<Refusal> {
-        match error {
-            Error(Reason::Gap { .. }) => Some(Refusal::Gap),
-            Error(Reason::Compacted { .. }) => Some(Refusal::Compacted),
-            Error(Reason::Unavailable { .. }) => Some(Refusal::Unavailable),
-            Error(Reason::EntryTerm { .. }) => Some(Refusal::EntryTerm),
-            Error(Reason::CommittedEntry { .. }) => Some(Refusal::CommittedEntry),
-            Error(Reason::AlreadyInLog { .. }) => Some(Refusal::AlreadyInLog),
-            Error(Reason::HardStateOutOfDate { .. }) => Some(Refusal::HardStateOutOfDate),
-            Error(Reason::AlreadyVoted { .. }) => Some(Refusal::AlreadyVoted),
-            Error(Reason::AppliedOutOfDate { .. }) => Some(Refusal::AppliedOutOfDate),
-            Error(Reason::ConfStateMissing { .. }) => Some(Refusal::ConfStateMissing),
-            Error(Reason::ConfChangeSkipped { .. }) => Some(Refusal::ConfChangeSkipped),
-            Error(Reason::Inconsistent { .. }) => Some(Refusal::Inconsistent),
-            Error(Reason::InvalidSnapshot { .. }) => Some(Refusal::InvalidSnapshot),
-            Error(Reason::StagedSnapshotMismatch { .. }) => Some(Refusal::StagedSnapshotMismatch),
-            Error(Reason::SnapshotOutOfDate { .. }) => Some(Refusal::SnapshotOutOfDate),
-            Error(Reason::CompactUnsafe { .. }) => Some(Refusal::CompactUnsafe),
-            Error(Reason::AlreadyInitialized { .. }) => Some(Refusal::AlreadyInitialized),
-            Error(Reason::GroupDestroyed { .. }) => Some(Refusal::GroupDestroyed),
-            Error(Reason::InvalidArgument { field, .. }) => Some(Refusal::InvalidArgument(field)),
+        Refusal::of_reason(&error.0)
+    }
+
+    pub(super) fn of_reason(reason: &Reason) -> Option<Refusal> {
+        match reason {
+            Reason::Gap { .. } => Some(Refusal::Gap),
+            Reason::Compacted { .. } => Some(Refusal::Compacted),
+            Reason::Unavailable { .. } => Some(Refusal::Unavailable),
+            Reason::EntryTerm { .. } => Some(Refusal::EntryTerm),
+            Reason::CommittedEntry { .. } => Some(Refusal::CommittedEntry),
+            Reason::AlreadyInLog { .. } => Some(Refusal::AlreadyInLog),
+            Reason::HardStateOutOfDate { .. } => Some(Refusal::HardStateOutOfDate),
+            Reason::AlreadyVoted { .. } => Some(Refusal::AlreadyVoted),
+            Reason::AppliedOutOfDate { .. } => Some(Refusal::AppliedOutOfDate),
+            Reason::ConfStateMissing { .. } => Some(Refusal::ConfStateMissing),
+            Reason::ConfChangeSkipped { .. } => Some(Refusal::ConfChangeSkipped),
+            Reason::Inconsistent { .. } => Some(Refusal::Inconsistent),
+            Reason::InvalidSnapshot { .. } => Some(Refusal::InvalidSnapshot),
+            Reason::StagedSnapshotMismatch { .. } => Some(Refusal::StagedSnapshotMismatch),
+            Reason::SnapshotOutOfDate { .. } => Some(Refusal::SnapshotOutOfDate),
+            Reason::CompactUnsafe { .. } => Some(Refusal::CompactUnsafe),
+            Reason::AlreadyInitialized { .. } => Some(Refusal::AlreadyInitialized),
+            Reason::GroupDestroyed { .. } => Some(Refusal::GroupDestroyed),
+            Reason::InvalidArgument { field, .. } => Some(Refusal::InvalidArgument(field)),
             _ => None,
         }
     }

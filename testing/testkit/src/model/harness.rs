@@ -536,7 +536,7 @@ impl Harness {
                 Ok(())
             }
             (Some((id, refusal)), Err(Error(Reason::BatchRefused { group, source })))
-                if group == id && Refusal::of(&source) == Some(refusal) =>
+                if group == id && Refusal::of_reason(&source) == Some(refusal) =>
             {
                 Ok(())
             }
