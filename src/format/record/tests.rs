@@ -1,6 +1,8 @@
 //! Tests of the records.
 
 use byteorder::{BigEndian, ByteOrder};
+use prost::Message;
+use raft::eraftpb;
 
 use super::*;
 use crate::format::compression::compress;
