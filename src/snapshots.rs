@@ -46,8 +46,11 @@ use prost::Message;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
-use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir};
+use crate::files::changes::{create_empty, make_dir};
 use crate::files::incremental::IncrementalFile;
+use crate::files::listing::{canonical, list};
+use crate::files::lock::Lock;
+use crate::files::paths::LOCK_FILE;
 use crate::format::record;
 
 const MAGIC: [u8; 8] = *b"RRSNAP\0\x01";

@@ -25,7 +25,7 @@ use rocksdb::{DB, ErrorKind, WriteBatch};
 use crate::db::borrowed_options::table::{Class, OptionClasses, classes};
 use crate::db::options::database_error;
 use crate::error::{Error, Reason, Result, RocksOp};
-use crate::files::fs::list_if_present;
+use crate::files::listing::list_if_present;
 
 /// The name with which a caller accepts a database whose options cannot be read.
 const UNREADABLE_OPTIONS: &str = "OPTIONS";

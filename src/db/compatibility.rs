@@ -114,7 +114,7 @@ mod calls {
     use rocksdb::{Cache, DB, Env, Options};
 
     use crate::error::{Error, Result, RocksOp};
-    use crate::files::fs::{make_dir, remove_dir};
+    use crate::files::changes::{make_dir, remove_dir};
 
     const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
         [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";

@@ -26,7 +26,7 @@ use crate::db::space::reserve::ReserveFile;
 use crate::db::wal::Wal;
 use crate::db::wal::files::StaleWals;
 use crate::error::Result;
-use crate::files::fs::Lock;
+use crate::files::lock::Lock;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
 

@@ -15,7 +15,7 @@ use crate::db::families::claim::FamilyClaim;
 use crate::db::options::database_error;
 use crate::db::resources::Resources;
 use crate::error::{Error, Reason, Result, RocksOp};
-use crate::files::fs::evict_from_page_cache;
+use crate::files::page_cache::evict_from_page_cache;
 
 /// The readahead of long scans, which thus need fewer system calls.
 const READAHEAD_LEN: usize = 256 << 10;

@@ -9,7 +9,9 @@ use crate::db::format_record;
 use crate::db::open::apply::PlannedOpen;
 use crate::db::options::{database_options, open_briefly};
 use crate::error::{Error, Result};
-use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock, remove_file};
+use crate::files::changes::remove_file;
+use crate::files::lock::Lock;
+use crate::files::paths::{DATABASE_DIR, LOCK_FILE};
 use crate::files::{sync_marker, wal_dir};
 use crate::rocksdb_files::manifest::Manifest;
 

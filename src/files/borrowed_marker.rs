@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::fs::{remove_file, sync_dir};
+use super::changes::{remove_file, sync_dir};
 use super::sync_marker::slot::{MarkerRecord, Slot};
 use super::sync_marker::{self, SyncMarker};
 use crate::config::SyncMarkerPolicy;

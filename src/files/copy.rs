@@ -6,11 +6,11 @@ use std::path::Path;
 
 use self::file::copy_writable;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{
-    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, RESERVE_FILE, canonical, check_vacant, check_whole,
-    list, make_dir, sync_dir, try_hard_link,
-};
+use crate::files::changes::{make_dir, sync_dir, try_hard_link};
+use crate::files::listing::{canonical, list};
+use crate::files::paths::{DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, RESERVE_FILE};
 use crate::files::wal_dir;
+use crate::files::whole_dir::{check_vacant, check_whole};
 
 /// The suffixes of files that never change after they get their final name. A copy can share such
 /// files with the original through hard links.

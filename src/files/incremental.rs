@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Error, Result};
+use crate::files::changes::try_hard_link;
 use crate::files::copy::file::copy_through;
-use crate::files::fs::try_hard_link;
 
 /// The size of a part: the most bytes that an [`IncrementalFile`] writes between two syncs.
 const PART_LEN: usize = 4 << 20;

@@ -41,7 +41,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::config::SyncMarkerPolicy;
 use crate::error::{CorruptionKind, Error, Reason, Result, copy_io_error};
-use crate::files::fs::write_whole;
+use crate::files::changes::write_whole;
 use crate::format::record::STORE_VERSION;
 use crate::thread::spawn;
 use slot::{FILE_LEN, MarkerRecord, RECORD_LEN, Slot};

@@ -36,10 +36,10 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::fs::{
-    DATABASE_DIR, Lock, canonical, list_if_present, make_dir, remove_dir, remove_file, sync_dir,
-    write_whole,
-};
+use crate::files::changes::{make_dir, remove_dir, remove_file, sync_dir, write_whole};
+use crate::files::listing::{canonical, list_if_present};
+use crate::files::lock::Lock;
+use crate::files::paths::DATABASE_DIR;
 
 /// The file in the store's directory that names the WAL directory, if that is outside.
 pub(crate) const FILE: &str = "wal-dir";

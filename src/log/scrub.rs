@@ -40,7 +40,7 @@ use crate::config::ScrubPolicy;
 use crate::db::Db;
 use crate::db::health::scrub::ScrubPosition;
 use crate::error::{Error, Result};
-use crate::files::fs::forget_cached_pages;
+use crate::files::page_cache::forget_cached_pages;
 use crate::format::keys::{self, Key};
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::corruption::LogCheck;

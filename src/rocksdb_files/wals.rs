@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::note_search;
 use super::wal_scan::{self, ValidPrefix, WalCorruption};
 use crate::error::{CorruptionKind, Error, Result};
-use crate::files::fs::list_numbered;
+use crate::files::listing::list_numbered;
 use crate::format::sync_note::NoteKey;
 
 /// Returns numbers and paths of the WALs, oldest first.

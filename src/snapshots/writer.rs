@@ -14,7 +14,7 @@ use super::{
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::sync_dir;
+use crate::files::changes::sync_dir;
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 use crate::format::rows;

@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::error::{Error, Reason};
-    use crate::files::fs::default_snapshot_dir;
+    use crate::files::paths::default_snapshot_dir;
 
     /// The bytes of a snapshot that gets a file, because it exceeds the 64 KiB of a record.
     const SNAPSHOT_LEN: usize = 100_000;

@@ -23,12 +23,13 @@ use crate::db::open::contents::{check_destination, classify};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
+use crate::files::changes::{create_empty, make_dir, make_private, remove_file, sync_dir};
 use crate::files::copy::{check_not_inside, copy_store};
-use crate::files::fs::{
-    BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole, default_snapshot_dir,
-    list, list_if_present, make_dir, make_private, remove_file, sync_dir,
-};
 use crate::files::incremental;
+use crate::files::listing::{list, list_if_present};
+use crate::files::lock::Lock;
+use crate::files::paths::{BACKUP_FILE, DATABASE_DIR, LOCK_FILE, default_snapshot_dir};
+use crate::files::whole_dir::create_whole;
 use crate::log::recovery::{self, Depth};
 use crate::rocksdb_files::wals;
 use crate::snapshots::{SnapshotDir, is_final};

@@ -17,7 +17,9 @@ use crate::db::{Database, Db};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::fs::{canonical, check_directory_path, default_snapshot_dir};
+use crate::files::listing::canonical;
+use crate::files::paths::default_snapshot_dir;
+use crate::files::whole_dir::check_directory_path;
 use crate::log::recovery;
 use crate::snapshots::SnapshotDir;
 

@@ -7,12 +7,12 @@ use crate::db::open::contents::{check_destination, require_store};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::Result;
+use crate::files::changes::{create_empty, make_dir};
 use crate::files::copy::{check_not_inside, copy_database};
-use crate::files::fs::{
-    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole,
-    default_snapshot_dir, make_dir,
-};
+use crate::files::lock::Lock;
+use crate::files::paths::{CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, default_snapshot_dir};
 use crate::files::wal_dir;
+use crate::files::whole_dir::create_whole;
 use crate::storage::backup::report::BackupReport;
 use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, name_originals};
 

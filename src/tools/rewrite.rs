@@ -10,7 +10,8 @@ use crate::db::open::apply::PlannedOpen;
 use crate::db::open::read_only::plan_of_repair;
 use crate::db::options::database_error;
 use crate::error::{Result, RocksOp};
-use crate::files::fs::{DATABASE_DIR, Lock};
+use crate::files::lock::Lock;
+use crate::files::paths::DATABASE_DIR;
 use crate::files::wal_dir;
 
 /// Opens a locked store even if SST files of its entries are missing or unreadable.

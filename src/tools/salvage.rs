@@ -6,7 +6,7 @@ use super::view::{DatabaseView, same_name_in};
 use crate::db::offline::renew_identity;
 use crate::db::wal::files as wal_files;
 use crate::error::{CorruptionKind, Error, Result};
-use crate::files::fs::DATABASE_DIR;
+use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::slot::MarkerRecord;
 use crate::files::{sync_marker, wal_dir};
 

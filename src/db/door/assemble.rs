@@ -22,7 +22,8 @@ use crate::db::wal::switch::WalSwitch;
 use crate::db::wal::{OwnedWal, Wal};
 use crate::db::{borrowed_options, compatibility};
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{LOCK_FILE, canonical};
+use crate::files::listing::canonical;
+use crate::files::paths::LOCK_FILE;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{self, SyncMarker};
 

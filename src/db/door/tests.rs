@@ -17,7 +17,7 @@ use crate::db::wal::OwnedWal;
 use crate::db::wal::notes::SyncNotes;
 use crate::db::wal::switch::WalSwitch;
 use crate::error::{Error, Reason, RocksOp};
-use crate::files::fs::DATABASE_DIR;
+use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::sync_note::NoteKey;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::RwLock;
 
-use crate::files::fs::{CORRUPTION_FILE, create_empty, remove_file};
+use crate::files::changes::{create_empty, remove_file};
+use crate::files::paths::CORRUPTION_FILE;
 
 /// The column families whose compactions are suspended.
 ///

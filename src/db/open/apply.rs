@@ -36,10 +36,10 @@ use crate::db::space::deleter::Deletion;
 use crate::db::space::reserve::{ReserveFile, SpaceChange, free_space_after};
 use crate::db::wal::{Wal, files as wal_files};
 use crate::error::Result;
-use crate::files::fs::{
-    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, files_len, make_dir, remove_file,
-    sync_dir,
-};
+use crate::files::changes::{make_dir, remove_file, sync_dir};
+use crate::files::listing::{canonical, files_len};
+use crate::files::lock::Lock;
+use crate::files::paths::{CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE};
 use crate::files::sync_marker::slot::{MarkerRecord, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
@@ -110,7 +110,7 @@ impl PlannedOpen {
     pub(crate) fn create_missing_entry_files(&self) -> Result<()> {
         for file in &self.plan.entry_files {
             if !file.path.exists() {
-                crate::files::fs::create_empty(&file.path)?;
+                crate::files::changes::create_empty(&file.path)?;
             }
         }
         Ok(())

@@ -19,10 +19,11 @@ use std::path::{Path, PathBuf};
 use super::inspect::can_precede_database;
 use crate::config::SEGMENT_COLUMN_FAMILY;
 use crate::error::{Error, ForeignKind, Reason, Result};
-use crate::files::fs::{
-    CORRUPTION_FILE, DATABASE_DIR, RESERVE_FILE, check_directory_path, check_whole,
-    default_snapshot_dir, list_if_present, was_opened,
+use crate::files::listing::list_if_present;
+use crate::files::paths::{
+    CORRUPTION_FILE, DATABASE_DIR, RESERVE_FILE, default_snapshot_dir, was_opened,
 };
+use crate::files::whole_dir::{check_directory_path, check_whole};
 use crate::files::{sync_marker, wal_dir};
 use crate::rocksdb_files::manifest::{self, Manifest};
 

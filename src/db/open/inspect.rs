@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::config::has_segments;
 use crate::error::{Error, Result};
-use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
+use crate::files::listing::{list_if_present, list_numbered};
+use crate::files::paths::{DATABASE_DIR, LOST_AND_FOUND, was_opened};
 use crate::files::sync_marker;
 use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord, Slot};
 use crate::format::sync_note::NoteKey;

@@ -14,7 +14,7 @@ use super::checksums::EntryFile;
 use super::inspect::{DatabaseFiles, InspectedDb, Inspection};
 use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::fs::DATABASE_DIR;
+use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker;
 use crate::files::sync_marker::slot::{MarkerRecord, Slot};
 use crate::rocksdb_files::manifest::Manifest;

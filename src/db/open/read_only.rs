@@ -12,7 +12,7 @@ use crate::db::door::Db;
 use crate::db::format_record;
 use crate::db::options::{database_options, open_read_only};
 use crate::error::{CorruptionKind, Error, Reason, Result};
-use crate::files::fs::DATABASE_DIR;
+use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, slot};
 use crate::rocksdb_files::manifest::Manifest;
 use crate::rocksdb_files::wals;

@@ -17,7 +17,7 @@ use std::path::Path;
 use crate::db::borrowed_options;
 use crate::db::compatibility::VERSION;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::list_numbered;
+use crate::files::listing::list_numbered;
 use crate::rocksdb_files::manifest;
 use crate::rocksdb_files::sst_file;
 use crate::rocksdb_files::wals;

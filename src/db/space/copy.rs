@@ -6,7 +6,8 @@
 use super::disk::Reservation;
 use super::rule::COMPACTION_BYTES_MAX;
 use crate::db::families::Families;
-use crate::files::fs::{files_len, free_bytes};
+use crate::files::free_space::free_bytes;
+use crate::files::listing::files_len;
 
 /// The output of the compactions that run or may begin.
 ///

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::rule::{Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result, is_out_of_space};
-use crate::files::fs::free_bytes;
+use crate::files::free_space::free_bytes;
 
 /// The temporary file of a [`probe`]. It is unlinked before any space is allocated for it.
 const PROBE_FILE: &str = "reserve.probe";

@@ -39,7 +39,9 @@ use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::db::door::Db;
 use crate::db::segments::map::Span;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{files_len, free_bytes, sync_dir};
+use crate::files::changes::sync_dir;
+use crate::files::free_space::free_bytes;
+use crate::files::listing::files_len;
 use crate::thread::{join, spawn};
 
 /// The interval in which the load is measured.

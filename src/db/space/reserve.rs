@@ -17,7 +17,9 @@ use super::disk::{Disk, Probe, allocate, probe, probe_file};
 use super::gate::Gate;
 use super::rule::{METADATA_BYTES, Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{RESERVE_FILE, free_bytes, remove_file, sync_dir};
+use crate::files::changes::{remove_file, sync_dir};
+use crate::files::free_space::free_bytes;
+use crate::files::paths::RESERVE_FILE;
 
 /// The unit of `st_blocks` on every file system (`stat(2)`).
 const STAT_BLOCK_LEN: u64 = 512;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use crate::error::{Error, Result, RocksOp};
-use crate::files::fs;
+use crate::files::changes;
 use crate::rocksdb_files::wals::list;
 
 /// Returns the number of the first WAL that recovery reads.
@@ -54,7 +54,7 @@ impl StaleWals {
 
         for (number, path) in list(dir)? {
             if number < *newest {
-                fs::remove_file(&path)?;
+                changes::remove_file(&path)?;
             } else if number == *newest {
                 cut_file(&path, 0)?;
             }

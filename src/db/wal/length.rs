@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use crate::config::StoreOptions;
-use crate::files::fs::free_bytes;
+use crate::files::free_space::free_bytes;
 use crate::rocksdb_files::wals;
 
 /// The size of a record's header in a recyclable WAL.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::RaftLog;
 use crate::db::records::entries::Caching;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::evict_from_page_cache;
+use crate::files::page_cache::evict_from_page_cache;
 use crate::format::record::{self, SnapshotRecord};
 use crate::snapshots::reader::SnapshotReader;
 

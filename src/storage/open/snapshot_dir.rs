@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use crate::config::StoreOptions;
 use crate::db::Db;
 use crate::error::{Error, Result};
-use crate::files::fs::{canonical, list_if_present, snapshot_dir_of_family, write_whole};
+use crate::files::changes::write_whole;
+use crate::files::listing::{canonical, list_if_present};
 use crate::files::mounts::is_mount_root;
+use crate::files::paths::snapshot_dir_of_family;
 use crate::log::recovery;
 use crate::snapshots::{SnapshotDir, is_final};
 

@@ -5,7 +5,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use crate::error::ForeignKind;
-use crate::files::fs::{default_snapshot_dir, list};
+use crate::files::listing::list;
+use crate::files::paths::default_snapshot_dir;
 use crate::rocksdb_files::wal_scan;
 
 /// Returns the first of a directory's files that belongs to another database or log.
