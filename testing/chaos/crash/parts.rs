@@ -82,7 +82,7 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
 
     // `make powercuts` selects the five parts that share the rounds by the start of their names.
     let share = rounds.div_ceil(5);
-    vec![
+    let mut parts = vec![
         cuts("power cuts", "power_cut::synced_writes_survive", share),
         cuts(
             "power cuts, recycled WALs",
@@ -107,27 +107,33 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
             share,
         )
         .with(MEMTABLE, DEFAULT_MEMTABLE),
+    ];
+
+    let variant_rounds = rounds.div_ceil(4);
+    let control_rounds = rounds / 10;
+    parts.extend([
         cuts(
             "WALs on a second disk",
             "power_cut::submitted_writes_survive_with_logs_on_another_disk",
-            rounds.div_ceil(4),
+            variant_rounds,
         ),
         cuts(
             "control without syncs",
             "power_cut::unsynced_writes_are_lost",
-            rounds / 10,
+            control_rounds,
         ),
         cuts(
             "borrowed database",
             "power_cut::submitted_writes_survive_in_a_borrowed_database",
-            rounds.div_ceil(4),
+            variant_rounds,
         ),
         cuts(
             "control in a borrowed database",
             "power_cut::unsynced_writes_are_lost_in_a_borrowed_database",
-            rounds / 10,
+            control_rounds,
         ),
-    ]
+    ]);
+    parts
 }
 
 /// Returns the parts that divide `images` between ext4 and xfs, those that add a quarter as many
@@ -177,6 +183,7 @@ fn other_faults(rounds: u64) -> Vec<Part> {
     // The thorough variant of a test includes the cases of the brief one.
     const SKIP_BRIEF: &str = "--skip=::brief";
     let faults = |name, arguments: &[_]| Part::new(name, Program::Faults, arguments);
+    let engine = |name, arguments: &[_]| Part::new(name, Program::Engine, arguments);
 
     let kills = 2 * rounds;
     let full_disks = (rounds / CUTS_PER_FULL_DISK).clamp(2, 10);
@@ -186,11 +193,16 @@ fn other_faults(rounds: u64) -> Vec<Part> {
     } else {
         "all".to_owned()
     };
+    let crash_states = [
+        SKIP_BRIEF,
+        "scenarios::",
+        "sync_marker::",
+        "wal_recycling::",
+    ];
 
     vec![
         faults("kills", &["crash::", "crash_groups::"]).with("RAFT_ROCKS_CRASH_ROUNDS", kills),
-        Part::new("kills of shards", Program::Engine, &["shard_kills::"])
-            .with("RAFT_ROCKS_CRASH_ROUNDS", rounds),
+        engine("kills of shards", &["shard_kills::"]).with("RAFT_ROCKS_CRASH_ROUNDS", rounds),
         faults(
             "corrupt files and torn writes",
             &["--exact", "corruption::corruption_is_refused_or_harmless"],
@@ -205,18 +217,9 @@ fn other_faults(rounds: u64) -> Vec<Part> {
             "RAFT_ROCKS_FULL_ROUNDS",
             rounds.div_ceil(CUTS_PER_FULL_CLUSTER),
         ),
-        Part::new(
-            "crashes within a write",
-            Program::Engine,
-            &[
-                SKIP_BRIEF,
-                "scenarios::",
-                "sync_marker::",
-                "wal_recycling::",
-            ],
-        )
-        .with("RAFT_ROCKS_CRASH_STATES", 2 * rounds)
-        .with("RAFT_ROCKS_ALL_CASES", true),
+        engine("crashes within a write", &crash_states)
+            .with("RAFT_ROCKS_CRASH_STATES", 2 * rounds)
+            .with("RAFT_ROCKS_ALL_CASES", true),
     ]
 }
 

@@ -9,8 +9,13 @@ use serde_json::{Map, Value, json};
 use crate::parts::Part;
 use crate::run::PartResult;
 
-/// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 35] = [
+/// The name of a count, and its label in the table.
+type Count = (&'static str, &'static str);
+
+/// The counts of every report, in order.
+const COUNTS: [&[Count]; 3] = [&CUT_COUNTS, &IMAGE_COUNTS, &OTHER_COUNTS];
+
+const CUT_COUNTS: [Count; 12] = [
     ("kills", "killed processes"),
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
@@ -26,6 +31,9 @@ const COUNTS: [(&str, &str); 35] = [
     ("control_rounds", "control: power cuts without syncs"),
     ("control_rounds_with_loss", "  with the expected loss"),
     ("weak_controls", "  runs with too few losses"),
+];
+
+const IMAGE_COUNTS: [Count; 13] = [
     ("images", "images with a volatile cache"),
     ("images_in_recovery", "  cut during a recovery"),
     ("images_in_manifest_sync", "  cut during a MANIFEST's sync"),
@@ -42,6 +50,9 @@ const COUNTS: [(&str, &str); 35] = [
     ("control_images", "control: images without syncs"),
     ("control_images_with_loss", "  with the expected loss"),
     ("images_unmountable", "further images that did not mount"),
+];
+
+const OTHER_COUNTS: [Count; 10] = [
     ("io_points", "I/O calls made to fail"),
     ("io_point_runs", "  runs"),
     ("io_point_violations", "  violations"),
@@ -106,7 +117,7 @@ impl Report {
     /// Formats the report as JSON; missing counts are `null`.
     pub fn to_json(&self) -> Result<String> {
         let mut fields = Map::new();
-        for (name, _) in COUNTS {
+        for (name, _) in COUNTS.concat() {
             fields.insert(name.to_owned(), json!(self.get(name)));
         }
         for (name, value) in &self.counts {
@@ -124,7 +135,7 @@ impl Report {
             let _ = writeln!(text, "SKIPPED {test} {reason}");
         }
 
-        for (name, label) in COUNTS {
+        for (name, label) in COUNTS.concat() {
             let Some(value) = self.get(name) else {
                 continue;
             };
