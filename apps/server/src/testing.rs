@@ -6,26 +6,26 @@
 
 mod endpoints;
 mod in_process;
-mod process;
 
+use std::ffi::OsStr;
 use std::net::TcpStream;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::cluster::{Cluster, Program};
 
 pub use self::endpoints::{Endpoints, exchange, free_address};
 pub use self::in_process::InProcess;
-pub use self::process::{Process, Signal, command};
 
 /// A node, whose directory and addresses outlast its process.
 pub struct Server {
-    /// The latest process.
-    pub process: Process,
-    /// The data directory. The log of the process is next to it.
-    pub dir: PathBuf,
+    /// The latest process, which ends with its [`Cluster`].
+    pub process: Arc<Program>,
     /// The program that the next restart runs.
     pub program: PathBuf,
+    dir: PathBuf,
     endpoints: Endpoints,
     flags: Vec<String>,
 }
@@ -39,51 +39,48 @@ impl Deref for Server {
 }
 
 impl Server {
-    /// Starts a node on free ports, and waits until it listens. Spaces separate the `flags`.
-    pub fn start(program: &Path, dir: &Path, flags: &str) -> Server {
-        let [redis, peer, http] = [(); 3].map(|()| free_address());
-        let flags = format!("--listen {redis} --peer-listen {peer} --http-listen {http} {flags}");
-        let flags = Vec::from_iter(flags.split_whitespace().map(str::to_owned));
+    /// Starts the node `id` of a cluster, and waits until it listens. Spaces separate the `flags`.
+    pub fn start(program: &Path, cluster: &Cluster, id: u64, flags: &str) -> Server {
+        let [redis, http] = [(); 2].map(|()| free_address());
+        let peer = cluster.address(id).to_owned();
+        let ports = format!("--listen {redis} --peer-listen {peer} --http-listen {http}");
 
         let mut server = Server {
-            process: spawn(program, dir, &flags),
-            dir: dir.to_owned(),
+            process: Arc::clone(cluster.node(id)),
             program: program.to_owned(),
+            dir: cluster.dir(id),
             endpoints: Endpoints { redis, peer, http },
-            flags,
+            flags: Vec::new(),
         };
-        server.wait_until_listening();
+        server.restart(&format!("--number {id} {ports} {flags}"));
         server
     }
 
     /// Kills the node, and starts it with further flags. It then listens, or has exited.
     pub fn restart(&mut self, more_flags: &str) {
-        self.process.kill();
-
         let more_flags = more_flags.split_whitespace().map(str::to_owned);
         self.flags.extend(more_flags);
-        self.process = spawn(&self.program, &self.dir, &self.flags);
-        self.wait_until_listening();
-    }
 
-    fn wait_until_listening(&mut self) {
-        until_blocking("the HTTP port", || {
-            let has_exited = self.process.exit_status().is_some();
-            (has_exited || TcpStream::connect(&self.http).is_ok()).then_some(())
-        });
+        let mut command = command(&self.program);
+        command.arg("--dir").arg(&self.dir).args(&self.flags);
+        self.process.start(&mut command).expect("a process");
+
+        // Some tests expect the exit, and examine it themselves.
+        let connect = || TcpStream::connect(&self.http).ok();
+        let _listens_or_exited = self.process.wait_for("the HTTP port", connect);
     }
 }
 
-/// Starts the voters 1 to `count` in folders of `parent`. The others join the first.
-pub fn start_cluster(program: &Path, parent: &Path, count: u64, flags: &str) -> Vec<Server> {
+/// Starts the voters 1 to `count` of a cluster. The others join the first.
+pub fn start_cluster(program: &Path, cluster: &Cluster, count: u64, flags: &str) -> Vec<Server> {
     let mut nodes: Vec<Server> = Vec::new();
     for id in 1..=count {
-        let mut flags = format!("--number {id} {flags}");
+        let mut flags = flags.to_owned();
         if let Some(first) = nodes.first() {
             flags += &format!(" --join {}", first.peer);
         }
 
-        let node = Server::start(program, &parent.join(id.to_string()), &flags);
+        let node = Server::start(program, cluster, id, &flags);
         node.wait_until_ready();
         nodes.push(node);
     }
@@ -95,8 +92,14 @@ pub fn start_cluster(program: &Path, parent: &Path, count: u64, flags: &str) -> 
     nodes
 }
 
-fn spawn(program: &Path, dir: &Path, flags: &[String]) -> Process {
-    let mut command = command(program);
-    command.arg("--dir").arg(dir).args(flags);
-    Process::start(&mut command, &dir.with_extension("log")).expect("a process")
+/// Returns a command without the caller's `RAFT_ROCKS_` variables, which the server reads as
+/// options.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("RAFT_ROCKS_") {
+            command.env_remove(name);
+        }
+    }
+    command
 }

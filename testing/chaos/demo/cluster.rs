@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use raft_rocks_testkit::{Process, address_variables, free_addresses};
+use raft_rocks_testkit::{address_variables, cluster};
 
 use crate::ledger::Ledger;
 
@@ -22,12 +22,6 @@ pub enum Start {
     Restart,
 }
 
-struct Node {
-    process: Process,
-    /// The requests without a response.
-    pending: BTreeSet<String>,
-}
-
 pub struct Cluster {
     /// The node that gets the writes. The client tries the next one when it is down or refuses one.
     target: u64,
@@ -35,8 +29,9 @@ pub struct Cluster {
     pub kills: usize,
     /// Whether the client keeps sending writes.
     pub has_load: bool,
-    nodes: BTreeMap<u64, Node>,
-    addresses: Vec<String>,
+    processes: cluster::Cluster,
+    /// The requests without a response, for each node that is up.
+    pending: BTreeMap<u64, BTreeSet<String>>,
     sender: Sender<(u64, String)>,
     /// The output of all nodes, each line with the id of its node.
     lines: Receiver<(u64, String)>,
@@ -44,25 +39,23 @@ pub struct Cluster {
     sent_writes: u64,
     paused_until: Instant,
     start_time: Instant,
-    dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    pub fn new(nodes_max: usize) -> Result<Self> {
+    pub fn new(nodes_max: u64) -> Result<Self> {
         let (sender, lines) = channel();
         Ok(Cluster {
             target: 1,
             ledger: Ledger::default(),
             kills: 0,
             has_load: true,
-            nodes: BTreeMap::new(),
-            addresses: free_addresses(nodes_max)?,
+            processes: cluster::Cluster::new(tempfile::tempdir()?, nodes_max)?,
+            pending: BTreeMap::new(),
             sender,
             lines,
             sent_writes: 0,
             paused_until: Instant::now(),
             start_time: Instant::now(),
-            dir: tempfile::tempdir()?,
         })
     }
 
@@ -76,25 +69,25 @@ impl Cluster {
         let mut command = Command::new(std::env::current_exe()?.with_file_name("replicated-map"));
         command
             .arg(id.to_string())
-            .envs(address_variables(&self.addresses))
-            .current_dir(&self.dir);
+            .envs(address_variables(self.processes.addresses()))
+            .current_dir(self.processes.root());
 
         let sender = self.sender.clone();
-        let mut process = Process::spawn(&mut command, move |line| drop(sender.send((id, line))))?;
+        let node = self.processes.node(id);
+        node.start_with_reader(&mut command, move |line| drop(sender.send((id, line))))?;
         match start {
-            Start::Bootstrap => process.send("bootstrap")?,
-            Start::Join => process.send("join")?,
+            Start::Bootstrap => node.send("bootstrap")?,
+            Start::Join => node.send("join")?,
             Start::Restart => {}
         }
 
-        let pending = BTreeSet::new();
-        self.nodes.insert(id, Node { process, pending });
+        self.pending.insert(id, BTreeSet::new());
         Ok(())
     }
 
     pub fn kill(&mut self, id: u64) {
-        // The drop of the process kills it.
-        self.nodes.remove(&id);
+        self.processes.node(id).kill();
+        self.pending.remove(&id);
         self.kills += 1;
     }
 
@@ -131,19 +124,19 @@ impl Cluster {
     }
 
     fn is_pending(&self, request: &str) -> bool {
-        self.nodes
+        self.pending
             .values()
-            .any(|node| node.pending.contains(request))
+            .any(|requests| requests.contains(request))
     }
 
     fn send(&mut self, id: u64, request: &str) -> Result<()> {
-        let node = self.nodes.get_mut(&id).ok_or("the node is down")?;
-        node.pending.insert(request.to_owned());
-        Ok(node.process.send(request)?)
+        let pending = self.pending.get_mut(&id).ok_or("the node is down")?;
+        pending.insert(request.to_owned());
+        Ok(self.processes.node(id).send(request)?)
     }
 
     fn try_next_node(&mut self) {
-        let mut candidates = self.nodes.range(self.target + 1..).chain(&self.nodes);
+        let mut candidates = self.pending.range(self.target + 1..).chain(&self.pending);
         if let Some((id, _)) = candidates.next() {
             self.target = *id;
         }
@@ -152,10 +145,10 @@ impl Cluster {
 
     /// Sends writes until the target has [`CONCURRENT_WRITES`] pending requests.
     fn add_load(&mut self) -> Result<()> {
-        match self.nodes.get(&self.target) {
+        match self.pending.get(&self.target) {
             None => self.try_next_node(),
-            Some(target) if self.has_load && Instant::now() >= self.paused_until => {
-                for _ in target.pending.len()..CONCURRENT_WRITES {
+            Some(pending) if self.has_load && Instant::now() >= self.paused_until => {
+                for _ in pending.len()..CONCURRENT_WRITES {
                     self.sent_writes += 1;
                     self.send(self.target, &format!("append list {}", self.sent_writes))?;
                 }
@@ -171,8 +164,8 @@ impl Cluster {
         if step_start.elapsed() > STEP_TIMEOUT {
             return Err("the cluster makes no progress".into());
         }
-        for (id, node) in &mut self.nodes {
-            if let Some(status) = node.process.exit_status()? {
+        for &id in self.pending.keys() {
+            if let Some(status) = self.processes.node(id).exit_status() {
                 return Err(format!("node {id} has ended with {status}").into());
             }
         }
@@ -184,8 +177,8 @@ impl Cluster {
 
         let (request, response) = line.split_once(": ").ok_or("invalid response")?;
         let (status, rest) = response.split_once(' ').ok_or("invalid response")?;
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.pending.remove(request);
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.remove(request);
         }
 
         match (request.strip_prefix("append list "), status) {

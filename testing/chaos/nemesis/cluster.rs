@@ -1,5 +1,6 @@
 //! The members of one history, their supervisor, and the work of their operator.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,8 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
-use raft_rocks_testkit::DEADLINE;
-use raft_rocks_testkit::free_addresses;
+use raft_rocks_testkit::{DEADLINE, cluster};
 
 use crate::history::{History, SUCCESSES_MIN};
 use crate::member::{Member, ids};
@@ -28,16 +28,13 @@ pub struct Cluster<'a> {
     /// The members that are not retired, by ascending id.
     members: Mutex<Vec<Arc<Member>>>,
     images: Option<&'a Images>,
-    /// The directory for the files of the history.
-    dir: PathBuf,
-    /// The addresses at which the nodes from 1 on listen.
-    addresses: Vec<String>,
+    /// The directory of these processes takes all files of the history.
+    processes: cluster::Cluster<PathBuf>,
     epoch: SystemTime,
 }
 
 impl<'a> Cluster<'a> {
     pub fn new(plan: &'a Plan, images: Option<&'a Images>, dir: &Path) -> Result<Self> {
-        let addresses = free_addresses(plan.nodes_max() as usize)?;
         Ok(Cluster {
             history: Arc::new(Mutex::new(History::new())),
             plan,
@@ -45,15 +42,14 @@ impl<'a> Cluster<'a> {
             certificates: dir.join("certificates"),
             members: Mutex::default(),
             images,
-            dir: dir.to_owned(),
-            addresses,
+            processes: cluster::Cluster::new(dir.to_owned(), plan.nodes_max())?,
             epoch: SystemTime::now(),
         })
     }
 
     /// Returns a separate cluster with the same certificates, whose files are among those of this.
     pub fn new_foreign(&self, plan: &'a Plan) -> Result<Self> {
-        let dir = tempfile::TempDir::with_prefix_in("foreign-", &self.dir)?.keep();
+        let dir = tempfile::TempDir::with_prefix_in("foreign-", self.processes.root())?.keep();
         Ok(Cluster {
             certificates: self.certificates.clone(),
             epoch: self.epoch,
@@ -75,7 +71,7 @@ impl<'a> Cluster<'a> {
     /// Starts each member that has stopped, unless a fault holds it down.
     pub fn supervise(&self) {
         for member in self.members() {
-            self.record(member.supervise(&self.addresses));
+            self.record(member.supervise(self.processes.addresses()));
         }
     }
 
@@ -108,8 +104,7 @@ impl<'a> Cluster<'a> {
             return Ok(None);
         }
 
-        let listen = self.addresses.get(id as usize - 1);
-        let listen = listen.context("too many nodes")?.parse()?;
+        let listen = self.processes.address(id).parse()?;
         Ok(Some(Endpoint {
             address: self.network.open(id, listen)?,
             listen,
@@ -128,14 +123,14 @@ impl<'a> Cluster<'a> {
 
     /// Creates a member, and waits until its first start is complete.
     fn add_member(&self, id: u64, start: Start, endpoint: Option<Endpoint>) -> Result<Arc<Member>> {
-        let log_path = self.dir.join(format!("node-{id}.log"));
+        let program = Arc::clone(self.processes.node(id));
         let volume = match self.images {
             Some(images) => {
                 let (volume, system) = images.create(self.plan.seed.wrapping_add(id))?;
-                std::fs::write(&log_path, format!("the disk has {}\n", system.name()))?;
+                writeln!(program.open_log()?, "the disk has {}", system.name())?;
                 volume
             }
-            None => Volume::Directory(self.saved_store(id)),
+            None => Volume::Directory(self.processes.dir(id)),
         };
 
         let settings = Settings {
@@ -150,7 +145,7 @@ impl<'a> Cluster<'a> {
         let member = Arc::new(Member::new(
             settings,
             volume,
-            log_path,
+            program,
             Arc::clone(&self.history),
         ));
         self.members.lock().push(Arc::clone(&member));
@@ -315,13 +310,9 @@ impl<'a> Cluster<'a> {
     /// Keeps the stores of a failed history among its files.
     pub fn save_stores(&self) -> Result<()> {
         for member in self.members() {
-            member.volume.lock().save(&self.saved_store(member.id))?;
+            member.volume.lock().save(&self.processes.dir(member.id))?;
         }
         Ok(())
-    }
-
-    fn saved_store(&self, id: u64) -> PathBuf {
-        self.dir.join(format!("store-{id}"))
     }
 }
 

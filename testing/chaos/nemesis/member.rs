@@ -1,11 +1,9 @@
 //! A member of the cluster: its disk, and the processes that run on it one after the other.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -15,7 +13,8 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use raft_rocks_testkit::{Process, address_variables};
+use raft_rocks_testkit::address_variables;
+use raft_rocks_testkit::cluster::Program;
 
 use crate::history::History;
 use crate::protocol::{
@@ -48,8 +47,8 @@ impl Excuses {
     }
 }
 
+/// The state of a process whose end has not been judged yet.
 struct Running {
-    process: Process,
     pending: Arc<Pending>,
     requests: u64,
     excuses: Excuses,
@@ -76,10 +75,10 @@ struct AllowedExit {
 /// 2. No process outlives the supervisor's thread, even if the nemesis is killed.
 pub struct Member {
     pub id: u64,
-    /// Precedes the volume, so that the drop ends the process before the unmount.
+    program: Arc<Program>,
+    /// Locked during each start, signal and end of the program, so that `running` matches it.
     state: Mutex<State>,
     pub volume: Mutex<Volume>,
-    log_path: PathBuf,
     history: Arc<Mutex<History>>,
 }
 
@@ -87,11 +86,12 @@ impl Member {
     pub fn new(
         settings: Settings,
         volume: Volume,
-        log_path: PathBuf,
+        program: Arc<Program>,
         history: Arc<Mutex<History>>,
     ) -> Self {
         Member {
             id: settings.id,
+            program,
             state: Mutex::new(State {
                 settings,
                 running: None,
@@ -100,7 +100,6 @@ impl Member {
                 allowed_exit: None,
             }),
             volume: Mutex::new(volume),
-            log_path,
             history,
         }
     }
@@ -108,9 +107,7 @@ impl Member {
     /// Starts a process, unless one runs or the member is held down.
     pub fn supervise(&self, addresses: &[String]) -> Result<()> {
         let mut state = self.state.lock();
-        if let Some(running) = &mut state.running
-            && running.process.exit_status()?.is_none()
-        {
+        if state.running.is_some() && self.program.exit_status().is_none() {
             return Ok(());
         }
 
@@ -122,14 +119,9 @@ impl Member {
         Ok(())
     }
 
-    fn open_log(&self) -> Result<File> {
-        let mut options = File::options();
-        Ok(options.append(true).create(true).open(&self.log_path)?)
-    }
-
     /// Adds a line about a fault to the log of the processes.
     pub fn note(&self, text: &str) -> Result<()> {
-        Ok(writeln!(self.open_log()?, "NEMESIS {text}")?)
+        Ok(writeln!(self.program.open_log()?, "NEMESIS {text}")?)
     }
 
     fn spawn(&self, state: &State, addresses: &[String]) -> Result<Running> {
@@ -139,7 +131,7 @@ impl Member {
             .arg0(format!("{} (node {})", env!("CARGO_PKG_NAME"), self.id))
             .env(SETTINGS_VARIABLE, serde_json::to_string(&state.settings)?)
             .envs(address_variables(addresses))
-            .stderr(self.open_log()?);
+            .stderr(self.program.open_log()?);
         end_with_this_thread(&mut command);
 
         let pending = Arc::new(Pending::default());
@@ -149,9 +141,9 @@ impl Member {
             let history = Arc::clone(&self.history);
             move |line: String| handle_output(id, &line, &pending, &history)
         };
+        self.program.start_with_reader(&mut command, on_line)?;
 
         Ok(Running {
-            process: Process::spawn(&mut command, on_line)?,
             pending,
             requests: 0,
             excuses: Excuses {
@@ -163,10 +155,10 @@ impl Member {
 
     /// Waits for the end of the process, if there is one, and judges it (invariant 1).
     fn reap(&self, state: &mut State) -> Result<()> {
-        let Some(mut running) = state.running.take() else {
+        let Some(running) = state.running.take() else {
             return Ok(());
         };
-        let status = running.process.wait()?;
+        let status = self.program.close()?;
 
         if let Some(allowed) = &mut state.allowed_exit
             && status.code() == Some(allowed.code.into())
@@ -208,7 +200,7 @@ impl Member {
 
         // The write fails if the process has ended, which the supervisor will notice.
         let line = serde_json::json!([running.requests, request]).to_string();
-        drop(running.process.send(&line));
+        drop(self.program.send(&line));
     }
 
     /// Sends a request, and waits for its response.
@@ -242,7 +234,7 @@ impl Member {
 
         if let Some(running) = &mut state.running {
             running.excuses.was_killed = true;
-            running.process.kill()?;
+            self.program.signal(Signal::SIGKILL)?;
         }
         Ok(())
     }
@@ -302,8 +294,9 @@ impl Member {
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        if let Some(running) = &self.state.lock().running {
-            running.process.signal(signal)?;
+        let state = self.state.lock();
+        if state.running.is_some() {
+            self.program.signal(signal)?;
         }
         Ok(())
     }
@@ -355,6 +348,13 @@ impl Member {
             .with_context(|| format!("the store of node {} fails its verification", self.id))?;
         self.history.lock().counts.verified_stores += 1;
         Ok(())
+    }
+}
+
+impl Drop for Member {
+    /// Ends the process before the unmount of its volume.
+    fn drop(&mut self) {
+        self.program.kill();
     }
 }
 

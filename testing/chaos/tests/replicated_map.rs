@@ -1,48 +1,40 @@
 //! The starts and connections of the guide's program.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-use std::path::Path;
 use std::process::Command;
 
-use raft_rocks_testkit::{OutputLines, Process, address_variables, free_addresses, until_blocking};
+use raft_rocks_testkit::cluster::{Cluster, Program};
+use raft_rocks_testkit::{DEADLINE, address_variables, until_blocking};
 
-struct Node {
-    process: Process,
-    output: OutputLines,
+/// Starts or restarts a node with the addresses of the nodes from 1 on.
+fn start<'a>(cluster: &'a Cluster, id: u64, addresses: &[String]) -> &'a Program {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_replicated-map"));
+    command
+        .arg(id.to_string())
+        .envs(address_variables(addresses))
+        .current_dir(cluster.root());
+
+    let node = cluster.node(id);
+    node.start_terminal(&mut command).unwrap();
+    node
 }
 
-impl Node {
-    /// Starts a node with the addresses of the nodes from 1 on.
-    fn start(dir: &Path, id: u64, addresses: &[String]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_replicated-map"));
-        command
-            .arg(id.to_string())
-            .envs(address_variables(addresses))
-            .current_dir(dir);
+/// Returns the response to a request, and skips those to earlier lines.
+fn ask(node: &Program, request: &str) -> String {
+    node.send(request).unwrap();
 
-        let (process, output) = Process::with_lines(&mut command).unwrap();
-        Node { process, output }
-    }
-
-    fn send(&mut self, line: &str) {
-        self.process.send(line).unwrap();
-    }
-
-    fn ask(&mut self, request: &str) -> String {
-        self.send(request);
-        let prefix = format!("{request}: ");
-        self.output
-            .find_map(|line| Some(line.ok()?.strip_prefix(&prefix)?.to_owned()))
-            .unwrap()
-    }
+    let prefix = format!("{request}: ");
+    std::iter::from_fn(|| node.next_line(DEADLINE))
+        .find_map(|line| Some(line.strip_prefix(&prefix)?.to_owned()))
+        .unwrap()
 }
 
 /// Repeats a request on the nodes in turn until one succeeds, and returns that response.
-fn ask_any(nodes: &mut [Node], request: &str) -> String {
+fn ask_any(nodes: &[&Program], request: &str) -> String {
     until_blocking(request, || {
         nodes
-            .iter_mut()
-            .map(|node| node.ask(request))
+            .iter()
+            .map(|node| ask(node, request))
             .find(|response| response.starts_with("ok"))
     })
 }
@@ -51,19 +43,18 @@ fn ask_any(nodes: &mut [Node], request: &str) -> String {
 /// kill of the running node, and after the loss of the store.
 #[test]
 fn fixed_command_line_restarts_a_node_and_never_bootstraps_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let addresses = free_addresses(3).unwrap();
-    let start = || Node::start(dir.path(), 1, &addresses);
-    assert!(start().ask("status").starts_with("refused"));
+    let cluster = Cluster::new(tempfile::tempdir().unwrap(), 3).unwrap();
+    let restart = || start(&cluster, 1, cluster.addresses());
+    assert!(ask(restart(), "status").starts_with("refused"));
 
-    let mut node = start();
-    node.send("bootstrap");
-    assert!(node.ask("status").starts_with("ok"));
-    drop(node);
-    assert!(start().ask("status").starts_with("ok"));
+    let node = restart();
+    node.send("bootstrap").unwrap();
+    assert!(ask(node, "status").starts_with("ok"));
+    assert!(ask(restart(), "status").starts_with("ok"));
 
-    std::fs::remove_dir_all(dir.path().join("data")).unwrap();
-    assert!(start().ask("status").starts_with("refused"));
+    node.kill();
+    std::fs::remove_dir_all(cluster.root().join("data")).unwrap();
+    assert!(ask(restart(), "status").starts_with("refused"));
 }
 
 /// Node 3 starts after the others have elected a leader, and has wrong addresses for both.
@@ -71,20 +62,22 @@ fn fixed_command_line_restarts_a_node_and_never_bootstraps_one() {
 /// Regression: a node that had missed the join of its leader could never respond to it.
 #[test]
 fn node_responds_to_a_leader_whose_address_it_lacks() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut addresses = free_addresses(5).unwrap();
-    let mut majority = [1, 2].map(|id| Node::start(dir.path(), id, &addresses));
-    majority.iter_mut().for_each(|node| node.send("bootstrap"));
-    ask_any(&mut majority, "append fruit apple");
-    for node in &mut majority {
-        let refusal = || node.ask("append key").contains("KEY VALUE").then_some(());
+    let cluster = Cluster::new(tempfile::tempdir().unwrap(), 5).unwrap();
+    let majority = [1, 2].map(|id| start(&cluster, id, cluster.addresses()));
+    for node in majority {
+        node.send("bootstrap").unwrap();
+    }
+    ask_any(&majority, "append fruit apple");
+    for node in majority {
+        let refusal = || ask(node, "append key").contains("KEY VALUE").then_some(());
         until_blocking("the refusal of the leader's check", refusal);
     }
 
     // Only the third of the five addresses keeps its place.
+    let mut addresses = cluster.addresses().to_vec();
     addresses.reverse();
-    let mut late = Node::start(dir.path(), 3, &addresses);
-    late.send("bootstrap");
+    let late = start(&cluster, 3, &addresses);
+    late.send("bootstrap").unwrap();
 
-    assert!(ask_any(&mut [late], "get fruit").contains("apple"));
+    assert!(ask_any(&[late], "get fruit").contains("apple"));
 }

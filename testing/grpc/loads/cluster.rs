@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::Arc;
 use std::time::Duration;
 
+use raft_rocks_testkit::Signal;
+use raft_rocks_testkit::cluster::{self, Program};
 use raft_rocks_testkit::disk::Disk;
-use raft_rocks_testkit::{Process, Signal, free_address};
 use serde::de::DeserializeOwned;
-use tempfile::TempDir;
 
 use crate::Result;
 use crate::load::{Load, Order, SETTINGS_VARIABLE, Settings, Sizes, WORK_TIME};
@@ -19,37 +19,17 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The process of a node. The drop kills it.
 pub struct Node {
     pub settings: Settings,
-    process: Process,
-    lines: Receiver<String>,
+    program: Arc<Program>,
 }
 
 impl Node {
-    /// Starts a node, and waits until it listens.
-    fn start(program: &Path, settings: Settings) -> Result<Node> {
-        let mut command = Command::new(program);
-        command.env(SETTINGS_VARIABLE, serde_json::to_string(&settings)?);
-
-        let (sender, lines) = channel();
-        let process = Process::spawn(&mut command, move |line| drop(sender.send(line)))
-            .map_err(|error| format!("cannot start {}: {error}", program.display()))?;
-        let mut node = Node {
-            settings,
-            process,
-            lines,
-        };
-
-        // An older build chooses its address itself.
-        node.settings.address = node.answer(Duration::ZERO)?;
-        Ok(node)
-    }
-
     pub fn order(&mut self, order: &Order) -> Result<()> {
-        Ok(self.process.send(&serde_json::to_string(order)?)?)
+        Ok(self.program.send(&serde_json::to_string(order)?)?)
     }
 
     pub fn answer<T: DeserializeOwned>(&self, time: Duration) -> Result<T> {
-        let line = self.lines.recv_timeout(time + LINE_TIMEOUT);
-        let line = line.map_err(|_| "a node has ended, or does not respond")?;
+        let line = self.program.next_line(time + LINE_TIMEOUT);
+        let line = line.ok_or("a node has ended, or does not respond")?;
         Ok(serde_json::from_str(&line)?)
     }
 
@@ -60,43 +40,64 @@ impl Node {
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(self.process.signal(signal)?)
+        Ok(self.program.signal(signal)?)
     }
 
     /// Kills the node, and returns the settings for its restart.
     pub fn kill(self) -> Settings {
-        self.settings
+        self.settings.clone()
     }
 }
 
-/// The program, the load and the directory that the nodes of a run share. It must outlive them.
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.program.kill();
+    }
+}
+
+/// The program, the load and the processes of a run.
 pub struct Cluster {
     pub load: Load,
     pub sizes: Sizes,
     program: PathBuf,
-    dir: TempDir,
+    processes: cluster::Cluster,
 }
 
 impl Cluster {
     pub fn new(program: &Path, load: Load, sizes: Sizes) -> Result<Cluster> {
+        // One further node may join.
+        let nodes_max = load.initial_voters(sizes) + 1;
         Ok(Cluster {
             load,
             sizes,
             program: program.to_owned(),
-            dir: tempfile::tempdir_in("/dev/shm")?,
+            processes: cluster::Cluster::new(tempfile::tempdir_in("/dev/shm")?, nodes_max)?,
         })
     }
 
     /// Returns the settings of a new node, which joins at `seed`.
-    pub fn settings(&self, number: u64, seed: Option<&Node>) -> Result<Settings> {
-        Ok(Settings {
+    pub fn settings(&self, number: u64, seed: Option<&Node>) -> Settings {
+        Settings {
             load: self.load,
             sizes: self.sizes,
-            address: free_address()?.to_string(),
-            dir: self.dir.path().join(number.to_string()),
+            address: self.processes.address(number).to_owned(),
+            dir: self.processes.dir(number),
             number,
             seed: seed.map(|seed| seed.settings.address.clone()),
-        })
+        }
+    }
+
+    /// Starts a node, and waits until it listens.
+    fn start_node(&self, settings: Settings) -> Result<Node> {
+        let mut command = Command::new(&self.program);
+        command.env(SETTINGS_VARIABLE, serde_json::to_string(&settings)?);
+
+        let program = Arc::clone(self.processes.node(settings.number));
+        program.start_terminal(&mut command)?;
+
+        let node = Node { settings, program };
+        let _address: String = node.answer(Duration::ZERO)?;
+        Ok(node)
     }
 
     /// Starts the initial voters. Returns the leader, and the followers in the order of their
@@ -110,11 +111,11 @@ impl Cluster {
         let voters = self.load.initial_voters(self.sizes);
         let mut nodes = Vec::new();
         for number in 1..=voters {
-            let mut settings = self.settings(number, nodes.first())?;
+            let mut settings = self.settings(number, nodes.first());
             if let Some(disk) = disks.get((voters - number) as usize) {
                 settings.dir = disk.store();
             }
-            nodes.push(Node::start(&self.program, settings)?);
+            nodes.push(self.start_node(settings)?);
         }
 
         let mut leader = None;
@@ -132,7 +133,7 @@ impl Cluster {
 
     /// Starts a further or a former member, and waits until it is a voter with the current state.
     pub fn start_member(&self, settings: Settings) -> Result<Node> {
-        let mut node = Node::start(&self.program, settings)?;
+        let mut node = self.start_node(settings)?;
         let _is_leader: bool = node.answer(WORK_TIME)?;
 
         node.ask::<()>(&Order::Read)?;

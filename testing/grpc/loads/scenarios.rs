@@ -90,10 +90,8 @@ pub fn catch_up(cluster: &Cluster) -> Result<CatchUp> {
         leader.ask::<()>(&Order::Overwrite)?;
         settings
     } else {
-        cluster.settings(
-            cluster.load.initial_voters(cluster.sizes) + 1,
-            Some(&leader),
-        )?
+        let number = cluster.load.initial_voters(cluster.sizes) + 1;
+        cluster.settings(number, Some(&leader))
     };
     let leader_before = leader.ask(&Order::Settle)?;
     let first_index = leader.ask::<Indexes>(&Order::ShowIndexes)?.first;

@@ -19,8 +19,12 @@ pub struct Process {
 impl Process {
     /// Starts a program with the input and output that `command` names.
     pub fn start(command: &mut Command) -> io::Result<Self> {
+        let child = command.spawn().map_err(|error| {
+            let program = command.get_program().display();
+            io::Error::new(error.kind(), format!("cannot start {program}: {error}"))
+        })?;
         Ok(Process {
-            child: command.spawn()?,
+            child,
             reader: None,
         })
     }

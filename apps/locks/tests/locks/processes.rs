@@ -1,7 +1,7 @@
 //! The program in three processes, through kills of the leader, an upgrade and a restore.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,40 +15,23 @@ use raft_rocks_locks::client::{Client, Session};
 use raft_rocks_locks::proto::locks_client::LocksClient;
 use raft_rocks_locks::proto::request::Operation::{Acquire, Add, Release, Reset};
 use raft_rocks_locks::proto::{Empty, Item, Outcome};
-use raft_rocks_testkit::{Process, Signal, free_addresses, scratch, until};
+use raft_rocks_testkit::cluster::Cluster;
+use raft_rocks_testkit::{Signal, scratch, until};
 use tokio::task::JoinSet;
 use tonic::Code;
 
 const KILLS: usize = 10;
 const LONG_TTL: Duration = Duration::from_secs(600);
 
-/// The processes by their numbers. The drop kills them.
+/// The command lines and the calls of the members.
 struct Members {
-    processes: BTreeMap<u64, Process>,
-    addresses: Vec<String>,
-    root: PathBuf,
+    cluster: Cluster,
 }
 
 impl Members {
-    fn new(root: &Path) -> Self {
-        Members {
-            processes: BTreeMap::new(),
-            addresses: free_addresses(3).unwrap(),
-            root: root.to_owned(),
-        }
-    }
-
-    fn dir(&self, number: u64) -> PathBuf {
-        self.root.join(number.to_string())
-    }
-
-    fn address(&self, number: u64) -> &str {
-        &self.addresses[number as usize - 1]
-    }
-
     fn program(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_locks"));
-        command.args(["--members", &self.addresses.join(",")]);
+        command.args(["--members", &self.cluster.addresses().join(",")]);
         command
     }
 
@@ -56,30 +39,26 @@ impl Members {
         let mut command = self.program();
         command
             .arg("serve")
-            .arg(self.dir(number))
+            .arg(self.cluster.dir(number))
             .arg(number.to_string());
         command.args(["--tick-ms", "50"]).args(flags);
         command
     }
 
-    fn start(&mut self, number: u64, flags: &[&str]) {
-        let process = Process::start(&mut self.serve(number, flags)).unwrap();
-        self.processes.insert(number, process);
+    fn start(&self, number: u64, flags: &[&str]) {
+        let node = self.cluster.node(number);
+        node.start(&mut self.serve(number, flags)).unwrap();
     }
 
-    async fn stop(&mut self, number: u64, signal: Signal) {
-        let mut process = self.processes.remove(&number).unwrap();
-        process.signal(signal).unwrap();
-
-        let status = tokio::task::spawn_blocking(move || process.wait());
-        assert_eq!(
-            status.await.unwrap().unwrap().success(),
-            signal == Signal::SIGTERM
-        );
+    /// Blocks only the thread of the test, while the clients continue on those of the runtime.
+    fn stop(&self, number: u64, signal: Signal) {
+        let node = self.cluster.node(number);
+        node.signal(signal).unwrap();
+        assert_eq!(node.wait().success(), signal == Signal::SIGTERM);
     }
 
     async fn wait_until_ready(&self, number: u64) {
-        let url = format!("http://{}", self.address(number));
+        let url = format!("http://{}", self.cluster.address(number));
         until("a ready member", async || {
             let mut client = LocksClient::connect(url.clone()).await.ok()?;
             client.ready(Empty {}).await.ok()
@@ -88,7 +67,7 @@ impl Members {
     }
 
     async fn admin(&self, number: u64) -> AdminClient {
-        let address = self.address(number);
+        let address = self.cluster.address(number);
         until("a member", async || {
             AdminClient::connect(address, None).await.ok()
         })
@@ -100,8 +79,8 @@ impl Members {
         until("a leader", async || admin.status().await.ok()?.leader).await
     }
 
-    async fn restart_as(&mut self, number: u64, version: &str) {
-        self.stop(number, Signal::SIGTERM).await;
+    async fn restart_as(&self, number: u64, version: &str) {
+        self.stop(number, Signal::SIGTERM);
         self.start(number, &["--as-version", version]);
         self.wait_until_ready(number).await;
     }
@@ -128,7 +107,7 @@ impl Load {
         let mut tasks = JoinSet::new();
 
         // Each member is the first choice of one session, which several tasks share.
-        let mut addresses = members.addresses.clone();
+        let mut addresses = members.cluster.addresses().to_vec();
         for _ in 0..addresses.len() {
             addresses.rotate_left(1);
             let client = Client::new(&addresses).unwrap();
@@ -218,7 +197,7 @@ async fn back_up(member: &AdminClient, dir: &Path) -> MachineResult<String> {
 }
 
 /// Upgrades all members to version 2, which opens the operation `Reset`.
-async fn upgrade(members: &mut Members, client: &Client) {
+async fn upgrade(members: &Members, client: &Client) {
     let session = client.open(LONG_TTL).await.unwrap();
     let reset = async || session.execute("unused", Reset(Empty {})).await;
 
@@ -236,7 +215,7 @@ async fn upgrade(members: &mut Members, client: &Client) {
     assert_eq!(reset().await.unwrap().outcome(), Outcome::Done);
 
     members.wait_until_ready(3).await;
-    members.stop(3, Signal::SIGTERM).await;
+    members.stop(3, Signal::SIGTERM);
     let rollback = members.serve(3, &["--as-version", "1"]).output().unwrap();
     assert!(String::from_utf8_lossy(&rollback.stderr).contains("does not know version 2"));
     members.start(3, &[]);
@@ -270,8 +249,8 @@ async fn check_history(client: &Client, seen: &Mutex<Seen>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_stays_exact_through_kills_an_upgrade_and_a_restore() {
-    let root = scratch().unwrap();
-    let mut members = Members::new(root.path());
+    let cluster = Cluster::new(scratch().unwrap(), 3).unwrap();
+    let members = Members { cluster };
     for number in 1..=3 {
         members.start(number, &["--as-version", "1"]);
     }
@@ -281,7 +260,7 @@ async fn service_stays_exact_through_kills_an_upgrade_and_a_restore() {
         members.wait_until_ready(number).await;
     }
 
-    let client = Client::new(&members.addresses).unwrap();
+    let client = Client::new(members.cluster.addresses()).unwrap();
     let position = client.list().await.unwrap().index;
     let seen = Arc::new(Mutex::new(Seen {
         position,
@@ -293,16 +272,16 @@ async fn service_stays_exact_through_kills_an_upgrade_and_a_restore() {
     for _ in 0..KILLS {
         wait_for_progress(&seen).await;
         let leader = members.leader().await;
-        members.stop(leader, Signal::SIGKILL).await;
+        members.stop(leader, Signal::SIGKILL);
 
         wait_for_progress(&seen).await;
         members.start(leader, &["--as-version", "1"]);
         members.wait_until_ready(leader).await;
     }
-    upgrade(&mut members, &client).await;
+    upgrade(&members, &client).await;
 
     // The backup is taken under load, and the commands after it are lost with the cluster.
-    let backup = root.path().join("backup");
+    let backup = members.cluster.root().join("backup");
     let sum_before_backup = seen.lock().sums.len() as u64;
     let survivor = back_up(&members.admin(2).await, &backup).await.unwrap();
     let sum_after_backup = counter_of(&client).await;
@@ -311,12 +290,12 @@ async fn service_stays_exact_through_kills_an_upgrade_and_a_restore() {
     check_history(&client, &seen).await;
 
     for number in 1..=3 {
-        members.stop(number, Signal::SIGKILL).await;
+        members.stop(number, Signal::SIGKILL);
     }
     for number in 1..=3 {
-        std::fs::remove_dir_all(members.dir(number)).unwrap();
+        members.cluster.wipe(number).unwrap();
     }
-    RaftStore::restore(&backup, members.dir(1)).unwrap();
+    RaftStore::restore(&backup, members.cluster.dir(1)).unwrap();
     for number in 1..=3 {
         members.start(number, &["--force-new-cluster", &survivor]);
         members.wait_until_ready(number).await;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::Result;
 use serde::Serialize;
 
-use raft_rocks_server::testing::Process;
+use raft_rocks_testkit::cluster::Program;
 
 const SWITCHES: &str = "context-switches";
 const CALLS: &str = "raw_syscalls:sys_enter";
@@ -22,8 +22,9 @@ pub struct Activity {
 
 /// Runs `load`, which returns the number of its puts, and counts what the nodes do for them.
 /// Returns `None` if perf is not installed or not permitted.
-pub fn count(nodes: &[&Process], load: impl FnOnce() -> Result<usize>) -> Result<Option<Activity>> {
-    let ids: Vec<_> = nodes.iter().map(|node| node.pid().to_string()).collect();
+pub fn count(nodes: &[&Program], load: impl FnOnce() -> Result<usize>) -> Result<Option<Activity>> {
+    let ids = nodes.iter().map(|node| Ok(node.pid()?.to_string()));
+    let ids = ids.collect::<Result<Vec<_>>>()?;
     let events = [&[SWITCHES, CALLS][..], &SYNCS].concat().join(",");
     let started = Command::new("perf")
         .args(["stat", "--field-separator", ",", "--event", &events])

@@ -13,7 +13,7 @@ use nix::time::ClockId;
 use raft_rocks_bench::disk::Pace;
 use raft_rocks_bench::harness::{Samples, take_turns};
 use raft_rocks_bench::statistics::median;
-use raft_rocks_server::testing::Process;
+use raft_rocks_testkit::cluster::Program;
 use tokio::runtime::Runtime;
 
 use crate::args::Args;
@@ -46,18 +46,16 @@ impl System {
         }
     }
 
-    fn nodes(&self) -> Vec<&Process> {
+    fn nodes(&self) -> Vec<&Program> {
         match self {
-            System::Server(server) | System::Baseline(server) => {
-                server.nodes.iter().map(|node| &node.process).collect()
-            }
-            System::Etcd(etcd) => etcd.nodes.iter().collect(),
+            System::Server(server) | System::Baseline(server) => server.processes.nodes().collect(),
+            System::Etcd(etcd) => etcd.processes.nodes().collect(),
         }
     }
 
     /// Returns the CPU time of all nodes.
     fn cpu_time(&self) -> Result<Duration> {
-        let time = |node: &Process| Ok(ClockId::pid_cpu_clock_id(node.pid())?.now()?.into());
+        let time = |node: &Program| Ok(ClockId::pid_cpu_clock_id(node.pid()?)?.now()?.into());
         self.nodes()
             .into_iter()
             .map::<Result<Duration>, _>(time)

@@ -1,12 +1,11 @@
 //! Three nodes of etcd with default options, under which it syncs its log before it acknowledges.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use raft_rocks_server::testing::Process;
-use raft_rocks_testkit::free_address;
-use raft_rocks_testkit::try_until;
+use raft_rocks_testkit::cluster::Cluster;
+use raft_rocks_testkit::{free_address, try_until};
 use tonic::transport::{Channel, Endpoint};
 
 use self::proto::StatusRequest;
@@ -24,44 +23,45 @@ pub mod proto {
     tonic::include_proto!("etcdserverpb");
 }
 
-const NODES: usize = 3;
+const NODES: u64 = 3;
 
 /// A running cluster.
 pub struct Etcd {
     /// The URL at which each node serves its clients.
     pub clients: Vec<String>,
-    pub nodes: Vec<Process>,
+    pub processes: Cluster<PathBuf>,
 }
 
 impl Etcd {
     /// Starts a new cluster.
     pub async fn start(program: &Path, dir: &Path) -> Result<Etcd> {
-        let urls = (0..2 * NODES).map(|_| Ok(format!("http://{}", free_address()?)));
-        let urls = urls.collect::<Result<Vec<_>>>()?;
-        let (clients, peers) = urls.split_at(NODES);
-        let names: Vec<String> = (0..NODES).map(|n| format!("etcd{n}")).collect();
-        let members = names.iter().zip(peers);
-        let members: Vec<_> = members.map(|(name, url)| format!("{name}={url}")).collect();
-        let members = members.join(",");
+        let processes = Cluster::new(dir.to_owned(), NODES)?;
+        let peer_url = |number| format!("http://{}", processes.address(number));
+        let members = (1..=NODES).map(|number| format!("etcd{number}={}", peer_url(number)));
+        let members = Vec::from_iter(members).join(",");
 
-        let mut nodes = Vec::new();
-        for (name, (client, peer)) in names.into_iter().zip(clients.iter().zip(peers)) {
+        let mut clients = Vec::new();
+        for number in 1..=NODES {
+            let name = format!("etcd{number}");
+            let client = format!("http://{}", free_address()?);
+            let peer = peer_url(number);
+
             let mut command = Command::new(program);
             command
                 .args(["--name", &name, "--logger", "zap", "--log-level", "error"])
-                .args(["--listen-client-urls", client])
-                .args(["--advertise-client-urls", client])
-                .args(["--listen-peer-urls", peer])
-                .args(["--initial-advertise-peer-urls", peer])
+                .args(["--listen-client-urls", &client])
+                .args(["--advertise-client-urls", &client])
+                .args(["--listen-peer-urls", &peer])
+                .args(["--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &members])
                 .args(["--initial-cluster-state", "new"])
                 .arg("--data-dir")
-                .arg(dir.join(&name));
-            let log = dir.join(name).with_extension("log");
-            nodes.push(Process::start(&mut command, &log)?);
+                .arg(processes.dir(number));
+            processes.node(number).start(&mut command)?;
+            clients.push(client);
         }
 
-        for (client, node) in clients.iter().zip(&nodes) {
+        for (client, node) in clients.iter().zip(processes.nodes()) {
             let leader = || async {
                 status(client)
                     .await
@@ -71,10 +71,7 @@ impl Etcd {
             let found = try_until("etcd has a leader", leader).await;
             found.with_context(|| node.log())?;
         }
-        Ok(Etcd {
-            clients: clients.to_vec(),
-            nodes,
-        })
+        Ok(Etcd { clients, processes })
     }
 
     /// Returns the URL of the leader.

@@ -6,7 +6,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use raft_rocks_server::testing::{Process, Signal};
+use raft_rocks_testkit::Signal;
+use raft_rocks_testkit::cluster::Program;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::interval;
@@ -64,7 +65,7 @@ impl Failover {
 pub async fn measure(
     system: &'static str,
     fault: Fault,
-    leader: &Process,
+    leader: &Program,
     follower: &Address,
     time: Duration,
 ) -> Result<Failover> {

@@ -5,27 +5,29 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use raft_rocks_server::testing::{self, start_cluster};
 use raft_rocks_testkit::DEADLINE;
+use raft_rocks_testkit::cluster::Cluster;
 use redis::aio::MultiplexedConnection;
 use tempfile::TempDir;
 
 use crate::args::Args;
 
+const NODES: u64 = 3;
+
 /// A running cluster.
 pub struct Server {
     pub nodes: Vec<testing::Server>,
-    /// Dropped after the nodes.
-    _dirs: TempDir,
+    pub processes: Cluster,
 }
 
 impl Server {
     /// Starts a new cluster.
     pub fn start(program: &Path, dir: &Path) -> Result<Server> {
         std::fs::create_dir_all(dir)?;
-        let dirs = TempDir::new_in(dir)?;
+        let processes = Cluster::new(TempDir::new_in(dir)?, NODES)?;
 
         let flags = "--durability=high --consistency=high --log-level=warn";
-        let nodes = start_cluster(program, dirs.path(), 3, flags);
-        Ok(Server { nodes, _dirs: dirs })
+        let nodes = start_cluster(program, &processes, NODES, flags);
+        Ok(Server { nodes, processes })
     }
 
     /// Returns the client address of the leader.

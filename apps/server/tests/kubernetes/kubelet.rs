@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raft_rocks_server::testing::{Process, Signal, command, exchange};
+use raft_rocks_server::testing::{command, exchange};
+use raft_rocks_testkit::Signal;
+use raft_rocks_testkit::cluster::Program;
 use serde_json::{Value, json};
 
 use crate::control_plane::{
@@ -270,7 +272,7 @@ impl<'a> Pod<'a> {
 struct Container<'a> {
     pod: &'a Pod<'a>,
     entry_script: &'a str,
-    process: Option<Process>,
+    process: Option<Program>,
     next_start: Instant,
     next_probe: Instant,
     failed_probes: u32,
@@ -292,7 +294,7 @@ impl<'a> Container<'a> {
 
     /// Does what is due, and returns the pod's phase and whether it is ready.
     fn step(&mut self, is_down: bool) -> (&'static str, bool) {
-        let exit = self.process.as_mut().and_then(Process::exit_status);
+        let exit = self.process.as_ref().and_then(Program::exit_status);
         if exit.is_some() || is_down {
             self.remove_process();
         }
@@ -316,7 +318,7 @@ impl<'a> Container<'a> {
         shell.args(["-c", self.entry_script, "sh"]);
         shell.args(items(&self.pod.container()["command"]).iter().map(text));
 
-        self.process = Some(Process::start(&mut shell, &self.file_in("logs")).unwrap());
+        self.process = Some(Program::start_alone(&mut shell, self.file_in("logs")).unwrap());
         self.next_start = Instant::now() + RESTART_INTERVAL;
         fs::write(self.file_in("running"), self.entry_script).unwrap();
     }
@@ -338,7 +340,7 @@ impl<'a> Container<'a> {
     }
 
     fn terminate(&mut self) {
-        if let Some(process) = &mut self.process
+        if let Some(process) = &self.process
             && process.signal(Signal::SIGTERM).is_ok()
         {
             process.wait();

@@ -23,7 +23,8 @@ pub fn admitted_pods(port: u16) -> BTreeSet<String> {
     let mut admitted = BTreeSet::new();
 
     for rule in items(&policy["spec"]["ingress"]) {
-        let (ports, sources) = (items(&rule["ports"]), items(&rule["from"]));
+        let ports = items(&rule["ports"]);
+        let sources = items(&rule["from"]);
         assert!(
             !ports.is_empty() && !sources.is_empty(),
             "open to all: {rule}"

@@ -6,7 +6,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_rocks_server::testing::{InProcess, Process, command};
+use raft_rocks_server::testing::{InProcess, command};
+use raft_rocks_testkit::cluster::Program;
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_work_ends;
 use tempfile::TempDir;
@@ -34,7 +35,7 @@ fn is_installed(program: &str, arguments: &[&str]) -> bool {
 /// Runs a command that has to succeed, and returns its output.
 fn output_of(command: &mut Command) -> String {
     let logs = TempDir::new().unwrap();
-    let mut process = Process::start(command, &logs.path().join("log")).unwrap();
+    let process = Program::start_alone(command, logs.path().join("log")).unwrap();
 
     let status = until_work_ends("the end of a client", || process.exit_status());
     assert!(status.success(), "{command:?}");

@@ -6,8 +6,8 @@ use std::thread;
 
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_server::testing::{Endpoints, InProcess, Signal};
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_server::testing::{Endpoints, InProcess};
+use raft_rocks_testkit::{DEADLINE, Signal, until_blocking};
 
 use crate::harness::{
     Cluster, array, assert_error, assert_reply, bulk, http, member_ids, until_reply,
@@ -277,7 +277,9 @@ fn replaced_store_never_continues_alone() {
     cluster.nodes[2].process.kill();
 
     let flags = format!("--number 3 --join {}", cluster.nodes[0].peer);
-    cluster.start(4, &flags).wait_until_ready();
+    let replacement = cluster.start(4, &flags);
+    replacement.wait_until_ready();
+    replacement.process.kill();
 
     let outdated = &mut cluster.nodes[2];
     outdated.restart("");
@@ -305,8 +307,7 @@ fn first_node_creates_no_second_cluster_after_the_loss_of_its_directory() {
     let mut cluster = Cluster::of(3, DEFAULT_TICK);
     let first = &mut cluster.nodes[0];
 
-    first.process.kill();
-    std::fs::remove_dir_all(&first.dir).unwrap();
+    cluster.processes.wipe(1).unwrap();
     first.restart("");
 
     first.process.wait_for_text("no cluster was created");
@@ -318,7 +319,7 @@ fn nodes_with_certificates_admit_only_their_like() {
     let cluster = Cluster::of(0, "");
     let authority = Authority::new("blue").unwrap();
     let write = |name: String, contents: &str| {
-        let path = cluster.dir.path().join(name);
+        let path = cluster.processes.root().join(name);
         std::fs::write(&path, contents).unwrap();
         path.display().to_string()
     };

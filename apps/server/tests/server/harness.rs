@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use raft_rocks_server::testing::{Endpoints, Server, exchange, start_cluster};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{cluster, until_blocking};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -12,18 +12,21 @@ pub const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");
 /// Shortens the first start and the elections, and keeps the directories small.
 const COMMON_FLAGS: &str = "--tick-ms 50 --reserve-mib 0";
 
+/// Three members, and a node that replaces one of them.
+const NODES_MAX: u64 = 4;
+
 pub struct Cluster {
     /// The node with the id 1 is the first. It leads after the start.
     pub nodes: Vec<Server>,
-    pub dir: TempDir,
+    pub processes: cluster::Cluster,
 }
 
 impl Cluster {
     pub fn of(count: u64, flags: &str) -> Cluster {
-        let dir = TempDir::new().unwrap();
+        let processes = cluster::Cluster::new(TempDir::new().unwrap(), NODES_MAX).unwrap();
         let flags = format!("{COMMON_FLAGS} {flags}");
-        let nodes = start_cluster(Path::new(PROGRAM), dir.path(), count, &flags);
-        Cluster { nodes, dir }
+        let nodes = start_cluster(Path::new(PROGRAM), &processes, count, &flags);
+        Cluster { nodes, processes }
     }
 
     /// Starts one node, at once: it needs no wait for calls at a port that the system has chosen.
@@ -33,9 +36,8 @@ impl Cluster {
 
     /// Starts a further node, which is not among `nodes`.
     pub fn start(&self, id: u64, flags: &str) -> Server {
-        let dir = self.dir.path().join(id.to_string());
-        let flags = format!("--number {id} {COMMON_FLAGS} {flags}");
-        Server::start(Path::new(PROGRAM), &dir, &flags)
+        let flags = format!("{COMMON_FLAGS} {flags}");
+        Server::start(Path::new(PROGRAM), &self.processes, id, &flags)
     }
 
     /// Waits until all nodes name the same leader, and returns it with a follower.

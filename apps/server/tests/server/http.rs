@@ -105,7 +105,7 @@ fn every_node_reports_state_of_cluster() {
 
 #[test]
 fn any_node_transfers_leadership_and_removes_members() {
-    let mut cluster = Cluster::of(3, "--tick-ms 100");
+    let cluster = Cluster::of(3, "--tick-ms 100");
     let [_, second, third] = &cluster.nodes[..] else {
         unreachable!();
     };
@@ -200,7 +200,7 @@ fn success(data: Value) -> Value {
 fn eosc_clients_set_values_and_change_members() {
     let cluster = Cluster::of(1, "");
     let first = &cluster.nodes[0];
-    let mut second = cluster.start(2, "--await-invitation");
+    let second = cluster.start(2, "--await-invitation");
     let done = success(Value::Null);
 
     assert_eq!(

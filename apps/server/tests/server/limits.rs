@@ -12,7 +12,8 @@ const MIB: usize = 1 << 20;
 
 /// Returns the peak of the resident memory in bytes, on Linux.
 fn peak_memory(node: &Server) -> Option<usize> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.pid())).ok()?;
+    let pid = node.process.pid().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM"))?;
     let kib: usize = line.split_whitespace().nth(1)?.parse().ok()?;
     Some(kib << 10)

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
-use raft_rocks_server::testing::{Process, Server, free_address};
+use raft_rocks_server::testing::{Server, free_address};
+use raft_rocks_testkit::cluster::Program;
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use crate::harness::{Cluster, until_reply};
 /// A browser with its driver.
 struct Browser {
     page: Client,
-    _driver: Process,
+    _driver: Program,
     _logs: TempDir,
 }
 
@@ -31,7 +32,7 @@ impl Browser {
         command.arg(format!("--port={port}"));
 
         let logs = TempDir::new().unwrap();
-        let driver = match Process::start(&mut command, &logs.path().join("log")) {
+        let driver = match Program::start_alone(&mut command, logs.path().join("log")) {
             Ok(driver) => driver,
             Err(e) => {
                 skip("the status page needs chromedriver", e);
@@ -98,7 +99,7 @@ async fn page_shows_changes_of_cluster() {
     let Some(browser) = Browser::start().await else {
         return;
     };
-    let mut cluster = Cluster::of(3, "--tick-ms 100");
+    let cluster = Cluster::of(3, "--tick-ms 100");
 
     let waiting = cluster.start(4, "--await-invitation");
     browser.open(&waiting).await;

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use expect_test::expect_file;
 use raft_rocks::{RaftStore, StoreOptions};
-use raft_rocks_server::testing::{Process, Signal, command, exchange, free_address};
+use raft_rocks_server::testing::{command, exchange, free_address};
+use raft_rocks_testkit::Signal;
+use raft_rocks_testkit::cluster::Program;
 use tempfile::TempDir;
 
 use crate::harness::{Cluster, PROGRAM, bulk, until_reply};
@@ -22,7 +24,7 @@ fn run_in(dir: &Path, flags: &str) -> (Option<i32>, String) {
     command.current_dir(dir).args(flags.split(' '));
 
     let logs = TempDir::new().unwrap();
-    let mut process = Process::start(&mut command, &logs.path().join("log")).unwrap();
+    let process = Program::start_alone(&mut command, logs.path().join("log")).unwrap();
     (process.wait().code(), process.log())
 }
 
@@ -125,7 +127,7 @@ fn flag_overrides_its_variable() {
         ("RAFT_ROCKS_HTTP_LISTEN", "off"),
         ("RAFT_ROCKS_AWAIT_INVITATION", "true"),
     ]);
-    let process = Process::start(&mut command, &dir.path().join("log")).unwrap();
+    let process = Program::start_alone(&mut command, dir.path().join("log")).unwrap();
     process.wait_for_text("it has no cluster yet");
 
     let replies = exchange(&from_flag, b"PING\r\nQUIT\r\n");
@@ -163,10 +165,11 @@ fn program_raises_its_limit_of_open_files() {
 
     let mut shell = command("sh");
     shell.current_dir(&dir).args(["-ec", &script, PROGRAM]);
-    let process = Process::start(&mut shell, &dir.path().join("log")).unwrap();
+    let process = Program::start_alone(&mut shell, dir.path().join("log")).unwrap();
     process.wait_for_text("a member with a copy of the data");
 
-    let limits = fs::read_to_string(format!("/proc/{}/limits", process.pid())).unwrap();
+    let pid = process.pid().unwrap();
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();
     let files = limits.lines().find(|line| line.contains("open files"));
     assert_eq!(files.unwrap().matches("2048").count(), 2, "{limits}");
 }
@@ -224,7 +227,8 @@ fn seeds_may_have_semicolons_and_capitals() {
 
 #[test]
 fn log_lines_and_the_last_error_have_no_control_characters() {
-    let (text, escaped) = ("a\u{1b}[2J\u{9b}b", r"a\u001b[2J\u009bb");
+    let text = "a\u{1b}[2J\u{9b}b";
+    let escaped = r"a\u001b[2J\u009bb";
     let cluster = Cluster::single("");
 
     let waiting = cluster.start(2, &format!("--force-new-cluster {text}/1"));
@@ -233,6 +237,6 @@ fn log_lines_and_the_last_error_have_no_control_characters() {
     assert!(log.contains(escaped), "{log:?}");
 
     let flags = format!("{FREE_PORTS} --tls-ca {text} --tls-cert b --tls-key c");
-    let (_, output) = run_in(cluster.dir.path(), &flags);
+    let (_, output) = run_in(cluster.processes.root(), &flags);
     assert!(output.contains(escaped), "{output:?}");
 }

@@ -8,8 +8,9 @@ mod load;
 
 use std::path::PathBuf;
 
-use raft_rocks_server::testing::{Server, Signal, command, start_cluster};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_server::testing::{Server, command, start_cluster};
+use raft_rocks_testkit::cluster::Cluster;
+use raft_rocks_testkit::{Signal, until_blocking};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -80,9 +81,8 @@ fn join(members: &Build, joiner: &Build) {
     cluster.wait_for_compaction(3);
     let sent_before = cluster.snapshots_sent_by_others(3);
 
-    let dir = cluster.dir.path().join("3");
-    let flags = format!("--number 3 --join {} {FLAGS}", cluster.node(1).peer);
-    let node = Server::start(&joiner.program, &dir, &flags);
+    let flags = format!("--join {} {FLAGS}", cluster.node(1).peer);
+    let node = Server::start(&joiner.program, &cluster.processes, 3, &flags);
     cluster.load.add_writer(&node);
     cluster.nodes.push(node);
 
@@ -128,28 +128,28 @@ struct LoadedCluster {
     load: Load,
     /// The node with the id 1 is the first.
     nodes: Vec<Server>,
-    dir: TempDir,
+    processes: Cluster,
 }
 
 impl LoadedCluster {
     fn start(build: &Build, count: u64) -> LoadedCluster {
-        let dir = TempDir::new().unwrap();
-        let nodes = start_cluster(&build.program, dir.path(), count, FLAGS);
+        let processes = Cluster::new(TempDir::new().unwrap(), 3).unwrap();
+        let nodes = start_cluster(&build.program, &processes, count, FLAGS);
 
         let mut load = Load::default();
         for node in &nodes {
             load.add_writer(node);
         }
         load.wait_for_writes(WRITES_PER_STEP);
-        LoadedCluster { load, nodes, dir }
+        LoadedCluster {
+            load,
+            nodes,
+            processes,
+        }
     }
 
     fn node(&self, id: usize) -> &Server {
         &self.nodes[id - 1]
-    }
-
-    fn node_mut(&mut self, id: usize) -> &mut Server {
-        &mut self.nodes[id - 1]
     }
 
     fn others(&self, id: usize) -> impl Iterator<Item = &Server> {
@@ -158,19 +158,19 @@ impl LoadedCluster {
     }
 
     /// Stops a node as an operator would.
-    fn stop(&mut self, id: usize) {
-        let process = &mut self.node_mut(id).process;
+    fn stop(&self, id: usize) {
+        let process = &self.node(id).process;
         process.signal(Signal::SIGTERM).unwrap();
         assert!(process.wait().success());
     }
 
-    fn crash_as_leader(&mut self, id: usize) {
+    fn crash_as_leader(&self, id: usize) {
         self.write_under(id);
-        self.node_mut(id).process.kill();
+        self.node(id).process.kill();
     }
 
     fn restart(&mut self, id: usize, build: &Build) {
-        let node = self.node_mut(id);
+        let node = &mut self.nodes[id - 1];
         node.program.clone_from(&build.program);
         node.restart("");
         self.check_start(id, build);

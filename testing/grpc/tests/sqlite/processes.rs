@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
@@ -12,140 +11,104 @@ use raft_rocks::RaftStore;
 use raft_rocks_grpc::AdminClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_testkit::environment::seed;
-use raft_rocks_testkit::{
-    Effort, OutputLines, Process, brief_and_thorough, free_addresses, scratch, until_blocking,
-};
-use tempfile::TempDir;
+use raft_rocks_testkit::{Effort, brief_and_thorough, cluster, scratch, until_blocking};
 use tokio::runtime::Runtime;
 
 use crate::tables;
 
-const NUMBERS: [usize; 3] = [1, 2, 3];
+const NUMBERS: [u64; 3] = [1, 2, 3];
 /// So few entries make each node compact several times between two faults.
 const KEPT_ENTRIES: u64 = 20;
 
-/// The pipes of a running program. A kill ends both.
-struct Terminal {
-    process: Mutex<Process>,
-    output: Mutex<OutputLines>,
-}
-
-impl Terminal {
-    fn open(command: &mut Command) -> Terminal {
-        let (process, output) = Process::with_lines(command).unwrap();
-        Terminal {
-            process: Mutex::new(process),
-            output: Mutex::new(output),
-        }
-    }
-
-    /// Returns the text of a successful response.
-    fn ask(&self, request: &str) -> Option<String> {
-        let mut output = self.output.lock();
-        self.process.lock().send(request).ok()?;
-
-        let response = output.next()?.ok()?;
-        let text = response.strip_prefix("Ok(\"")?.strip_suffix("\")")?;
-        Some(text.to_owned())
-    }
-
-    fn kill(&self) {
-        let mut process = self.process.lock();
-        process.kill().unwrap();
-        process.wait().unwrap();
-    }
-
-    /// Returns all notes, and asserts that none is there twice.
-    fn notes(&self) -> BTreeSet<u64> {
-        let text = until_blocking("a read", || self.ask("notes ada"));
-        let list = Vec::from_iter(text.split(", ").map(|note| note.parse().unwrap()));
-
-        let notes = BTreeSet::from_iter(list.iter().copied());
-        assert_eq!(notes.len(), list.len(), "a note was inserted twice");
-        notes
-    }
-}
-
 struct Cluster {
-    terminals: Mutex<Vec<Arc<Terminal>>>,
-    addresses: Vec<String>,
+    processes: cluster::Cluster,
     next_note: AtomicU64,
     acknowledged: Mutex<BTreeSet<u64>>,
     runtime: Runtime,
-    root: TempDir,
 }
 
 impl Cluster {
     fn form() -> Cluster {
         let cluster = Cluster {
-            terminals: Mutex::default(),
-            addresses: free_addresses(4).unwrap(),
+            processes: cluster::Cluster::new(scratch().unwrap(), 4).unwrap(),
             next_note: AtomicU64::new(0),
             acknowledged: Mutex::default(),
             runtime: Runtime::new().unwrap(),
-            root: scratch().unwrap(),
         };
         for number in NUMBERS {
-            let terminal = Terminal::open(&mut cluster.command(number));
-            cluster.terminals.lock().push(terminal.into());
+            cluster.start(number, &mut cluster.command(number));
         }
 
-        until_blocking("init", || cluster.terminal(1).ask("init"));
-        until_blocking("the user", || cluster.terminal(1).ask("user ada"));
+        until_blocking("init", || cluster.ask(1, "init"));
+        until_blocking("the user", || cluster.ask(1, "user ada"));
         for number in NUMBERS {
             cluster.wait_until_ready(number);
         }
         cluster
     }
 
-    fn dir(&self, number: usize) -> PathBuf {
-        self.root.path().join(number.to_string())
-    }
-
-    fn command(&self, number: usize) -> Command {
+    fn command(&self, number: u64) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sqlite"));
         command.env("KEPT_ENTRIES", KEPT_ENTRIES.to_string());
         command.env("RUST_LOG", "error");
-        command.arg(self.dir(number)).arg(number.to_string());
-        command.arg(&self.addresses[number - 1]);
+        command
+            .arg(self.processes.dir(number))
+            .arg(number.to_string());
+        command.arg(self.processes.address(number));
         if NUMBERS.contains(&number) {
-            command.args(&self.addresses[..NUMBERS.len()]);
+            command.args(&self.processes.addresses()[..NUMBERS.len()]);
         }
         command
     }
 
-    fn terminal(&self, number: usize) -> Arc<Terminal> {
-        self.terminals.lock()[number - 1].clone()
+    fn start(&self, number: u64, command: &mut Command) {
+        self.processes.node(number).start_terminal(command).unwrap();
     }
 
-    fn start(&self, number: usize) {
-        let terminal = Terminal::open(&mut self.command(number));
-        self.terminals.lock()[number - 1] = terminal.into();
+    fn restart(&self, number: u64) {
+        self.start(number, &mut self.command(number));
         self.wait_until_ready(number);
     }
 
-    fn client(&self, number: usize) -> AdminClient {
-        let connect = || AdminClient::connect(&self.addresses[number - 1], None);
+    /// Returns the text of a successful response.
+    fn ask(&self, number: u64, request: &str) -> Option<String> {
+        let response = self.processes.node(number).ask(request)?;
+        let text = response.strip_prefix("Ok(\"")?.strip_suffix("\")")?;
+        Some(text.to_owned())
+    }
+
+    /// Returns all notes of a node, and asserts that none is there twice.
+    fn notes(&self, number: u64) -> BTreeSet<u64> {
+        let text = until_blocking("a read", || self.ask(number, "notes ada"));
+        let list = Vec::from_iter(text.split(", ").map(|note| note.parse().unwrap()));
+
+        let notes = BTreeSet::from_iter(list.iter().copied());
+        assert_eq!(notes.len(), list.len(), "a note was inserted twice");
+        notes
+    }
+
+    fn client(&self, number: u64) -> AdminClient {
+        let connect = || AdminClient::connect(self.processes.address(number), None);
         until_blocking("the port", || self.runtime.block_on(connect()).ok())
     }
 
-    fn status(&self, number: usize) -> StatusResponse {
+    fn status(&self, number: u64) -> StatusResponse {
         self.runtime.block_on(self.client(number).status()).unwrap()
     }
 
-    fn wait_until_ready(&self, number: usize) {
+    fn wait_until_ready(&self, number: u64) {
         let client = self.client(number);
-        until_blocking("a ready node", || {
-            self.runtime.block_on(client.check_ready()).ok()
-        });
+        let probe = || self.runtime.block_on(client.check_ready()).ok();
+        let node = self.processes.node(number);
+        node.wait_for("a ready node", probe).unwrap();
     }
 
     /// Adds notes at one node, and repeats none.
-    fn write(&self, number: usize, stop: &AtomicBool) {
+    fn write(&self, number: u64, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             until_blocking("an acknowledged note", || {
                 let note = self.next_note.fetch_add(1, Ordering::Relaxed);
-                let response = self.terminal(number).ask(&format!("note ada {note}"));
+                let response = self.ask(number, &format!("note ada {note}"));
                 if let Some(response) = &response {
                     assert_eq!(response, "changed rows: 1");
                     self.acknowledged.lock().insert(note);
@@ -164,14 +127,14 @@ impl Cluster {
 
     /// Fetches backups until a compaction has run during one. Returns it, and the notes that were
     /// acknowledged before its call.
-    fn fetch_backup(&self, number: usize) -> (PathBuf, BTreeSet<u64>) {
+    fn fetch_backup(&self, number: u64) -> (PathBuf, BTreeSet<u64>) {
         let client = self.client(number);
         let first_index = || self.status(number).raft.unwrap().first_index;
         let mut attempts = 0;
 
         until_blocking("a compaction during a backup", || {
             attempts += 1;
-            let dir = self.root.path().join(format!("backup-{attempts}"));
+            let dir = self.processes.root().join(format!("backup-{attempts}"));
             let acknowledged = self.acknowledged.lock().clone();
 
             // The first part arrives after the begin of the backup.
@@ -211,32 +174,31 @@ fn each_acknowledged_insert_survives_kills_a_wipe_and_a_restore(effort: Effort) 
         for _ in 0..kills {
             let number = random.choice(NUMBERS).unwrap();
             cluster.wait_for_writes(random.usize(1..200));
-            cluster.terminal(number).kill();
+            cluster.processes.node(number).kill();
             cluster.wait_for_writes(random.usize(..100));
-            cluster.start(number);
+            cluster.restart(number);
         }
 
         let number = random.choice(NUMBERS).unwrap();
-        cluster.terminal(number).kill();
-        std::fs::remove_dir_all(cluster.dir(number)).unwrap();
-        cluster.start(number);
+        cluster.processes.wipe(number).unwrap();
+        cluster.restart(number);
 
         cluster.wait_for_writes(200);
         cluster.fetch_backup(random.choice(NUMBERS).unwrap())
     });
 
     // This command follows all that a killed node may have left in the log.
-    until_blocking("the last command", || cluster.terminal(1).ask("user bob"));
+    until_blocking("the last command", || cluster.ask(1, "user bob"));
     let acknowledged = cluster.acknowledged.lock();
     for number in NUMBERS {
-        assert!(cluster.terminal(number).notes().is_superset(&acknowledged));
-        assert!(tables(&cluster.dir(number)) == tables(&cluster.dir(1)));
+        assert!(cluster.notes(number).is_superset(&acknowledged));
+        assert!(tables(&cluster.processes.dir(number)) == tables(&cluster.processes.dir(1)));
     }
 
     let survivor = format!("{}/4", cluster.status(1).cluster());
-    RaftStore::restore(backup, cluster.dir(4)).unwrap();
-    let restored = Terminal::open(cluster.command(4).env("FORCE_NEW_CLUSTER", survivor));
-    assert!(restored.notes().is_superset(&before_backup));
+    RaftStore::restore(backup, cluster.processes.dir(4)).unwrap();
+    cluster.start(4, cluster.command(4).env("FORCE_NEW_CLUSTER", survivor));
+    assert!(cluster.notes(4).is_superset(&before_backup));
 
     println!(
         "{kills} kills and a wipe: each of {} notes is there once, and the backup has all {} from \

@@ -4,7 +4,8 @@ use std::net::TcpStream;
 
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_server::testing::{Process, command, exchange};
+use raft_rocks_server::testing::{command, exchange};
+use raft_rocks_testkit::cluster::Program;
 use raft_rocks_testkit::environment::skip;
 use tempfile::TempDir;
 
@@ -57,7 +58,7 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
 
 /// Runs the script of a container with the variables of pod 1, but with its volumes in `dir`, and
 /// without seeds.
-fn start_pod(script: &str, dir: &TempDir) -> Process {
+fn start_pod(script: &str, dir: &TempDir) -> Program {
     let authority = Authority::new("db").unwrap();
     let node = authority.issue(Party::Node(1)).unwrap();
     std::fs::create_dir(dir.path().join("certs")).unwrap();
@@ -83,7 +84,7 @@ fn start_pod(script: &str, dir: &TempDir) -> Process {
     shell.env_remove("RAFT_ROCKS_JOIN");
     shell.envs([("RAFT_ROCKS_NUMBER", "1"), ("RAFT_ROCKS_RESERVE_MIB", "0")]);
 
-    let process = Process::start(&mut shell, &dir.path().join("log")).unwrap();
+    let process = Program::start_alone(&mut shell, dir.path().join("log")).unwrap();
     process.wait_for_text("it has no cluster yet");
     process
 }
