@@ -14,6 +14,7 @@ use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::tools::Locked;
 use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::StopOnDrop;
 
 /// The number of pairs of groups, each of which has one `Writer`.
 const PAIRS: u64 = 2;
@@ -73,15 +74,6 @@ impl Writer {
 
             self.acknowledged.store(index, Ordering::SeqCst);
         }
-    }
-}
-
-/// Stops the writers even after a panic, when their scope would otherwise wait for them forever.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use fastrand::Rng;
 use nix::sys::signal::Signal;
+use raft_rocks_testkit::repeat_during;
 
-use crate::background::repeat_during;
 use crate::cluster::Cluster;
 use crate::member::{Member, ids};
 use crate::plan::{Fault, Round};

@@ -7,7 +7,6 @@
 //! `operator`. `run` puts these parts together, and the `campaign` repeats that with further seeds.
 #![cfg(all(target_os = "linux", feature = "tools"))]
 
-mod background;
 mod campaign;
 #[cfg(feature = "grpc")]
 mod certificates;

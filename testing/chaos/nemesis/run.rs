@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use raft_rocks_testkit::repeat_during;
 
-use crate::background::repeat_during;
 use crate::clients::{self, Clients, call_interval};
 use crate::cluster::Cluster;
 use crate::operator;

@@ -1,4 +1,4 @@
-//! Child processes that end with their owner.
+//! Child processes that end with their owner, and the counters of a process.
 
 use std::io::{self, BufRead, BufReader, Lines, Write};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -95,4 +95,12 @@ impl Drop for Process {
     fn drop(&mut self) {
         drop(self.kill().and_then(|()| self.wait()));
     }
+}
+
+/// Returns the number that follows `label` in a file of Linux such as `/proc/self/status`.
+pub fn proc_counter(path: &str, label: &str) -> io::Result<u64> {
+    let text = std::fs::read_to_string(path)?;
+    let mut words = text.split_whitespace().skip_while(|word| *word != label);
+    let number = words.nth(1).and_then(|word| word.parse().ok());
+    number.ok_or_else(|| io::Error::other(format!("{path} has no number after {label}")))
 }

@@ -6,12 +6,12 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use raft_rocks_testkit::disk::cache::{BLOCK_BYTES, CacheDisk};
 use raft_rocks_testkit::disk::trace::{Event, Image, Marker};
 use raft_rocks_testkit::environment::var;
+use raft_rocks_testkit::repeat_during;
 
 use super::{Child, Setup, write_until_cut};
 use crate::process::test_process;
@@ -68,7 +68,7 @@ impl Recording {
         // The neighbour and the writeback reorder more writes, but each can hide a missing sync.
         let has_neighbour = random.bool();
         let has_writeback = random.bool();
-        let writeback_random = random.fork();
+        let mut writeback_random = random.fork();
 
         let start_child = |setup: &Setup| {
             let mut command = test_process(test);
@@ -88,7 +88,10 @@ impl Recording {
                 drop(writer);
             };
             if has_writeback {
-                write_back_during(disk, writeback_random, kill_on_request);
+                let write_back = || {
+                    disk.write_back_some(&mut writeback_random).unwrap();
+                };
+                repeat_during(WRITEBACK_INTERVAL, write_back, kill_on_request);
             } else {
                 kill_on_request();
             }
@@ -192,19 +195,6 @@ impl Recording {
         image.cached.retain(|sector| sector.offset != first);
         Some(image)
     }
-}
-
-/// Writes back random dirty pages in another thread until `work` ends.
-fn write_back_during(disk: &CacheDisk, mut random: fastrand::Rng, work: impl FnOnce()) {
-    std::thread::scope(|threads| {
-        let (_working, end) = mpsc::channel::<()>();
-        threads.spawn(move || {
-            while end.recv_timeout(WRITEBACK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                disk.write_back_some(&mut random).unwrap();
-            }
-        });
-        work();
-    });
 }
 
 /// Runs a child process of a recording.

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use raft_rocks_server::testing::{InProcess, Server, exchange};
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_testkit::{DEADLINE, proc_counter, until_blocking};
 
 use crate::harness::{Cluster, array, assert_error, assert_reply, bulk, http, until_reply};
 
@@ -13,10 +13,8 @@ const MIB: usize = 1 << 20;
 /// Returns the peak of the resident memory in bytes, on Linux.
 fn peak_memory(node: &Server) -> Option<usize> {
     let pid = node.process.pid().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmHWM"))?;
-    let kib: usize = line.split_whitespace().nth(1)?.parse().ok()?;
-    Some(kib << 10)
+    let kib = proc_counter(&format!("/proc/{pid}/status"), "VmHWM:").ok()?;
+    Some((kib as usize) << 10)
 }
 
 #[test]

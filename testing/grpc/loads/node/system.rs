@@ -4,6 +4,7 @@ use std::fs;
 
 use nix::libc::{self, c_int, socklen_t};
 use nix::time::ClockId;
+use raft_rocks_testkit::proc_counter;
 
 use crate::Result;
 use crate::load::{Costs, Usage};
@@ -26,25 +27,15 @@ pub fn costs() -> Result<Costs> {
 pub fn usage() -> Result<Usage> {
     Ok(Usage {
         cpu_time: ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?.into(),
-        written_bytes: counter("/proc/self/io", "wchar:")?,
-        memory_bytes: counter("/proc/self/status", "VmRSS:")? << 10,
-        peak_memory_bytes: counter("/proc/self/status", "VmHWM:")? << 10,
+        written_bytes: proc_counter("/proc/self/io", "wchar:")?,
+        memory_bytes: proc_counter("/proc/self/status", "VmRSS:")? << 10,
+        peak_memory_bytes: proc_counter("/proc/self/status", "VmHWM:")? << 10,
     })
 }
 
 /// Lowers the peak of the memory to its present size.
 pub fn reset_peak_memory() -> Result<()> {
     Ok(fs::write("/proc/self/clear_refs", "5")?)
-}
-
-/// Returns the number that follows `label` in a file.
-fn counter(path: &str, label: &str) -> Result<u64> {
-    let text = fs::read_to_string(path)?;
-    let mut words = text.split_whitespace().skip_while(|word| *word != label);
-    let number = words
-        .nth(1)
-        .ok_or_else(|| format!("{path} lacks {label}"))?;
-    Ok(number.parse()?)
 }
 
 /// Returns 0 unless the descriptor is a TCP socket.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use raft_rocks_grpc::node::{Context, DataLocation, FrozenState, MachineResult, StateMachine};
 use raft_rocks_grpc::testing::TestCluster;
 use raft_rocks_grpc::{Consistency, Options};
-use raft_rocks_testkit::{memory_dir, slow_syncs};
+use raft_rocks_testkit::{memory_dir, proc_counter, slow_syncs};
 use tokio::task::JoinSet;
 
 use crate::example::{Database, Output};
@@ -79,11 +79,7 @@ impl StateMachine for Variant {
 
 /// Returns the bytes that this process has passed to its files and sockets.
 fn written_bytes() -> f64 {
-    let counters = std::fs::read_to_string("/proc/self/io").unwrap();
-    let line = counters
-        .lines()
-        .find_map(|line| line.strip_prefix("wchar: "));
-    line.unwrap().parse().unwrap()
+    proc_counter("/proc/self/io", "wchar:").unwrap() as f64
 }
 
 /// Returns the commands per second, and the bytes that all nodes write for each.

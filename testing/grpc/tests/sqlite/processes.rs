@@ -11,7 +11,9 @@ use raft_rocks::RaftStore;
 use raft_rocks_grpc::AdminClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_testkit::environment::seed;
-use raft_rocks_testkit::{Effort, brief_and_thorough, cluster, scratch, until_blocking};
+use raft_rocks_testkit::{
+    Effort, StopOnDrop, brief_and_thorough, cluster, scratch, until_blocking,
+};
 use tokio::runtime::Runtime;
 
 use crate::tables;
@@ -150,15 +152,6 @@ impl Cluster {
     }
 }
 
-/// Ends the writers also after a panic.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 fn each_acknowledged_insert_survives_kills_a_wipe_and_a_restore(effort: Effort) {
     let kills = if effort == Effort::Brief { 3 } else { 20 };
     let mut random = fastrand::Rng::with_seed(seed());
@@ -166,7 +159,7 @@ fn each_acknowledged_insert_survives_kills_a_wipe_and_a_restore(effort: Effort) 
     let stop = &AtomicBool::new(false);
 
     let (backup, before_backup) = thread::scope(|scope| {
-        let _stop = Stop(stop);
+        let _stop = StopOnDrop(stop);
         for number in NUMBERS {
             scope.spawn(move || cluster.write(number, stop));
         }

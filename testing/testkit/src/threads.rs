@@ -1,5 +1,6 @@
-//! Periodic work on another thread.
+//! Threads that work next to a test, and end with it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -19,4 +20,14 @@ pub fn repeat_during<T>(
         });
         work()
     })
+}
+
+/// Sets the flag that stops some threads even after a panic, when their scope would otherwise wait
+/// for them forever.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
