@@ -7,10 +7,10 @@ use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use parking_lot::{Condvar, Mutex};
 use raft_rocks::raft::eraftpb::Entry;
-use raft_rocks_bench::harness::Samples;
+use raft_rocks_bench::harness::{Samples, join};
 
 use crate::contenders::{Append, Contender, Done, System};
 use crate::entries::{Noise, Source};
@@ -249,10 +249,6 @@ fn run_threads(
             .iter_mut()
             .map(|client| scope.spawn(|| run(client)))
             .collect();
-        let join = |thread: thread::ScopedJoinHandle<'_, Result<Burst>>| {
-            let panicked = |_| Err(anyhow!("a client panicked"));
-            thread.join().unwrap_or_else(panicked)
-        };
         threads.into_iter().map(join).collect()
     });
 

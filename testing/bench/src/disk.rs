@@ -8,7 +8,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use serde::Serialize;
 
 use crate::harness::{idle, join};
 use crate::statistics::{median, percentile};
@@ -118,7 +117,7 @@ fn sync_page(file: &File) -> Result<f64> {
 }
 
 /// Latencies of overwriting and syncing a page, in microseconds.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug)]
 pub struct SyncLatency {
     /// The median.
     pub p50_us: f64,

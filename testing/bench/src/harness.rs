@@ -6,58 +6,53 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-use crate::statistics::{median, percentile, range};
+use crate::results::Spread;
+use crate::statistics::{median, percentile};
 
 /// The samples of one contender in one scenario.
 #[derive(Debug, Default)]
 pub struct Samples {
-    nanos: Vec<f64>,
+    micros: Vec<f64>,
     /// The median of each turn.
     medians: Vec<f64>,
     rates: Vec<f64>,
-    rounds: u32,
-}
-
-/// Statistics of samples.
-#[derive(Clone, Debug)]
-pub struct Summary {
-    /// Median latency in microseconds.
-    pub p50_us: f64,
-    /// The lowest and the highest median of a turn.
-    pub p50_range_us: [f64; 2],
-    /// 99th percentile of the latency in microseconds.
-    pub p99_us: f64,
-    /// Entries per second, the median of the turns; `None` without appends.
-    pub per_s: Option<f64>,
-    /// Number of turns.
-    pub rounds: u32,
-    /// Percentiles 0 to 99 of the latency in microseconds.
-    pub percentiles: Vec<f64>,
 }
 
 impl Samples {
-    /// Adds a turn with its latencies and its rate in entries per second.
+    /// Adds a turn with its latencies and its rate in entries or requests per second.
     pub fn add(&mut self, nanos: impl IntoIterator<Item = f64>, per_s: Option<f64>) {
-        let nanos = Vec::from_iter(nanos);
-        self.nanos.extend(&nanos);
-        self.medians.push(median(nanos));
+        let micros = Vec::from_iter(nanos.into_iter().map(|nanos| nanos / 1e3));
+        self.micros.extend(&micros);
+        self.medians.push(median(micros));
         self.rates.extend(per_s);
-        self.rounds += 1;
     }
 
-    /// Computes the statistics.
-    pub fn summary(mut self) -> Summary {
-        self.nanos.sort_unstable_by(f64::total_cmp);
-        self.rates.sort_unstable_by(f64::total_cmp);
-        let micros = |percent: usize| percentile(&self.nanos, percent) / 1e3;
-        Summary {
-            p50_us: micros(50),
-            p50_range_us: range(self.medians).map(|nanos| nanos / 1e3),
-            p99_us: micros(99),
-            per_s: (!self.rates.is_empty()).then(|| percentile(&self.rates, 50)),
-            rounds: self.rounds,
-            percentiles: (0..100).map(micros).collect(),
+    /// Returns the median of all latencies, with the range of the medians of the turns.
+    pub fn p50_us(&self) -> Spread {
+        Spread {
+            value: self.percentile_us(50),
+            ..Spread::of(self.medians.clone())
         }
+    }
+
+    /// Returns the 99th percentile of all latencies.
+    pub fn p99_us(&self) -> Spread {
+        Spread::pooled(self.percentile_us(99), self.medians.len())
+    }
+
+    /// Returns both percentiles, and the rate of the median turn if the turns have rates.
+    pub fn figures(&self) -> Vec<(&'static str, Spread)> {
+        let mut figures = vec![("p50, us", self.p50_us()), ("p99, us", self.p99_us())];
+        if !self.rates.is_empty() {
+            figures.push(("per second", Spread::of(self.rates.clone())));
+        }
+        figures
+    }
+
+    fn percentile_us(&self, percent: usize) -> f64 {
+        let mut ordered = self.micros.clone();
+        ordered.sort_unstable_by(f64::total_cmp);
+        percentile(&ordered, percent)
     }
 }
 
@@ -102,19 +97,22 @@ pub fn join<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     /// The median latencies of the three turns are 1.5, 0.5 and 1 microseconds.
     #[test]
-    fn summary_has_rate_of_median_turn() {
+    fn figures_have_rate_of_median_turn() {
         let mut samples = Samples::default();
         for rate in [30.0, 10.0, 20.0] {
             samples.add([0.0, 50.0 * rate, 9000.0], Some(rate));
         }
 
-        let summary = samples.summary();
-        assert_eq!((summary.per_s, summary.rounds), (Some(20.0), 3));
-        assert_eq!((summary.p50_us, summary.p50_range_us), (1.0, [0.5, 1.5]));
+        let figures = BTreeMap::from_iter(samples.figures());
+        let (rate, p50) = (figures["per second"], figures["p50, us"]);
+        assert_eq!((rate.value, rate.rounds), (20.0, 3));
+        assert_eq!((p50.value, p50.range), (1.0, [0.5, 1.5]));
     }
 
     #[test]

@@ -3,73 +3,39 @@
 use std::fs;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-
 use crate::disk::block_device;
 
-/// Hardware and system, from `/proc`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Machine {
-    cpu: String,
-    cores: usize,
-    memory_mib: u64,
-    kernel: String,
-    /// File system of the measured directory.
-    disk: String,
-    ram_disk: String,
-    /// File system and kind of the network volume, if the run has one.
-    volume: Option<String>,
-    /// Whether RocksDB was built with the CPU's CRC instructions.
-    crc_instructions: bool,
-    version: String,
+/// Whether RocksDB was built with the CPU's CRC instructions.
+const HAS_CRC_INSTRUCTIONS: bool = cfg!(any(
+    all(target_arch = "x86_64", target_feature = "sse4.2"),
+    all(target_arch = "aarch64", target_feature = "crc")
+));
+
+/// Describes the hardware, the system, and the file systems of both directories in one line.
+pub fn describe(dir: &Path, ram_dir: &Path) -> String {
+    let cpu = field("/proc/cpuinfo", "model name");
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let kib = field("/proc/meminfo", "MemTotal").replace("kB", "");
+    let mib = kib.trim().parse::<u64>().unwrap_or(0) / 1024;
+
+    let mut line = format!(
+        "{cpu}, {cores} cores, {mib} MiB, Linux {}, {} (RAM disk: {})",
+        read("/proc/sys/kernel/osrelease").trim(),
+        file_system(dir),
+        file_system(ram_dir)
+    );
+    if !HAS_CRC_INSTRUCTIONS {
+        line += ", RocksDB without CRC instructions";
+    }
+    line
 }
 
-impl Machine {
-    /// Describes this machine.
-    pub fn current(dir: &Path, ram_dir: &Path) -> Self {
-        let crc_instructions = cfg!(any(
-            all(target_arch = "x86_64", target_feature = "sse4.2"),
-            all(target_arch = "aarch64", target_feature = "crc")
-        ));
-        let kib = field("/proc/meminfo", "MemTotal").replace("kB", "");
-        Machine {
-            cpu: field("/proc/cpuinfo", "model name"),
-            cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_mib: kib.trim().parse::<u64>().unwrap_or(0) / 1024,
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            disk: file_system(dir),
-            ram_disk: file_system(ram_dir),
-            volume: None,
-            crc_instructions,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        }
-    }
-
-    /// Adds the network volume of `dir`, with the description of `scripts/emulated-volume`, if any.
-    pub fn add_volume(&mut self, dir: &Path) {
-        let system = file_system(dir);
-        self.volume = Some(match std::env::var("EMULATED_VOLUME") {
-            Ok(emulation) => format!("{system}, {emulation}"),
-            Err(_) => system,
-        });
-    }
-
-    /// Formats the description as one line.
-    pub fn line(&self) -> String {
-        let crc = if self.crc_instructions {
-            ""
-        } else {
-            ", RocksDB without CRC instructions"
-        };
-        let volume = match &self.volume {
-            Some(volume) => format!("; network volume: {volume}"),
-            None => String::new(),
-        };
-
-        format!(
-            "{}, {} cores, {} MiB, Linux {}, {} (RAM disk: {}){crc}{volume}",
-            self.cpu, self.cores, self.memory_mib, self.kernel, self.disk, self.ram_disk
-        )
+/// Describes the network volume of `dir`, with the words of `scripts/emulated-volume`, if any.
+pub fn describe_volume(dir: &Path) -> String {
+    let system = file_system(dir);
+    match std::env::var("EMULATED_VOLUME") {
+        Ok(emulation) => format!("{system}, {emulation}"),
+        Err(_) => system,
     }
 }
 

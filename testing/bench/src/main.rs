@@ -3,6 +3,9 @@
 //! Absolute times describe the machine more than the engine, and the speed of a shared disk changes
 //! within seconds. So all contenders are open at once and take turns in short bursts; the results
 //! are medians over many turns, to be read as ratios.
+//!
+//! A new measurement takes a line in `scenarios::run::SCENARIOS`. All its figures then appear in
+//! the report of `compare`, and a line in `summary::rows::TABLES` puts one into the documents.
 
 mod args;
 mod child;
@@ -12,14 +15,11 @@ mod entries;
 mod heap;
 mod logs;
 mod memory;
-mod outcome;
-mod report;
 mod scenarios;
 mod settings;
 mod soak;
 mod steady;
 mod summary;
-mod targets;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -38,13 +38,13 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Compares storage engines; writes compare.json, compare.md and SVG plots
+    /// Compares storage engines; writes compare.tsv, compare.md and summary.svg
     Compare(Box<CompareArgs>),
     /// Puts the results of `compare` into the plot and the tables of the documents; run it in the
     /// root of the repository
     Publish {
         /// The results of a run with all scenarios and systems
-        #[arg(default_value = "target/bench/compare.json")]
+        #[arg(default_value = "target/bench/compare.tsv")]
         results: PathBuf,
     },
     /// Measures the memory of a restart, of the indexes of rows, and of asynchronous reads

@@ -12,15 +12,16 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use raft_rocks_bench::machine::Machine;
+use raft_rocks_bench::results::Results;
+use raft_rocks_bench::{machine, report};
 
 use self::run::{Kind, Run, SCENARIOS, Scenario, progress_bar};
 use crate::args::CompareArgs;
 use crate::contenders::System;
 use crate::entries::Noise;
 use crate::logs::Logs;
-use crate::report::Report;
 use crate::settings::Settings;
+use crate::summary;
 
 /// Runs the selected scenarios, then writes the report.
 pub fn compare(args: &CompareArgs) -> Result<()> {
@@ -39,10 +40,10 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         selected => selected.to_vec(),
     };
 
-    let mut machine = Machine::current(&settings.dir, &settings.ram_dir);
+    let mut machine = machine::describe(&settings.dir, &settings.ram_dir);
     if let Some(dir) = &settings.volume_dir {
         make_dir("--volume-dir", dir)?;
-        machine.add_volume(dir);
+        machine += &format!("; network volume: {}", machine::describe_volume(dir));
     }
 
     let by_name = !args.scenario.is_empty();
@@ -57,18 +58,37 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         "the selected systems take part in none of the selected scenarios"
     );
 
+    let mut results = Results {
+        setting: format!("Scale: {}. Machine: {machine}.", settings.scale),
+        notes: skipped,
+        rows: Vec::new(),
+    };
+    results.notes.push(format!(
+        "{} turns of {:?}, {:?} of work before an append, seed {}",
+        settings.rounds, settings.burst, settings.work, settings.seed
+    ));
+
     let noise = Noise::new(settings.seed);
     let mut run = Run {
         logs: Logs::new(&settings, &noise),
         progress: progress_bar(total)?,
-        report: Report::new(machine, &settings, skipped),
+        results,
         settings,
         systems,
         noise,
     };
     run_all(&mut run, &scenarios)?;
     run.progress.finish_and_clear();
-    run.report.write(&args.out)
+    write_report(&run.results, &args.out).with_context(|| format!("--out {}", args.out.display()))
+}
+
+fn write_report(results: &Results, out: &Path) -> Result<()> {
+    report::write(results, out, "compare")?;
+    fs::write(out.join("summary.svg"), summary::plot(results)?)?;
+
+    println!("\n{}", report::introduction(results));
+    println!("{}: compare.md, compare.tsv, summary.svg", out.display());
+    Ok(())
 }
 
 fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
@@ -78,15 +98,16 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
     append::in_ram(run, scenarios)?;
 
     for scenario in scenarios {
-        let result = match scenario.kind {
-            Kind::Append(_) | Kind::AppendCpu(_) => Ok(()),
-            Kind::Skewed => skewed::skewed(run, scenario),
-            Kind::ReadCold => read::cold(run, scenario),
-            Kind::CatchUp => catch_up::catch_up(run, scenario),
-            Kind::Open(end) => open::open(run, scenario, end),
-            Kind::Steady(load, _) | Kind::Volume(load, _) => steady::steady(run, scenario, load),
-        };
-        result.with_context(|| format!("scenario {}", scenario.name))?;
+        match scenario.kind {
+            Kind::Append(_) | Kind::AppendCpu(_) => {}
+            Kind::Skewed => run.measure(scenario, skewed::skewed)?,
+            Kind::ReadCold => run.measure(scenario, read::cold)?,
+            Kind::CatchUp => run.measure(scenario, catch_up::catch_up)?,
+            Kind::Open(end) => run.measure(scenario, |run, _| open::open(run, scenario, end))?,
+            Kind::Steady(load, _) | Kind::Volume(load, _) => {
+                run.measure(scenario, |run, _| steady::steady(run, scenario, load))?;
+            }
+        }
     }
     Ok(())
 }
@@ -97,7 +118,7 @@ fn make_dir(flag: &str, dir: &Path) -> Result<()> {
 
 /// Returns the scenarios whose names start with one of the prefixes, or all if there is no prefix.
 fn select(prefixes: &[String]) -> Result<Vec<Scenario>> {
-    let names = SCENARIOS.map(|scenario| scenario.name);
+    let names = Vec::from_iter(SCENARIOS.iter().map(|scenario| scenario.name));
     for prefix in prefixes {
         if !names.iter().any(|name| name.starts_with(prefix)) {
             bail!(
@@ -111,7 +132,7 @@ fn select(prefixes: &[String]) -> Result<Vec<Scenario>> {
         let starts = |prefix: &String| scenario.name.starts_with(prefix);
         prefixes.is_empty() || prefixes.iter().any(starts)
     };
-    Ok(SCENARIOS.into_iter().filter(is_selected).collect())
+    Ok(SCENARIOS.iter().copied().filter(is_selected).collect())
 }
 
 /// Returns the scenarios that this machine can run, and a note on each of the others. A scenario

@@ -3,12 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::Serialize;
-
 use crate::args::CompareArgs;
 
-/// The settings of a run, derived from the arguments. The report contains them.
-#[derive(Clone, Debug, Serialize)]
+/// The settings of a run, derived from the arguments.
+#[derive(Clone, Debug)]
 pub struct Settings {
     /// A directory on the measured disk.
     pub dir: PathBuf,
@@ -25,27 +23,22 @@ pub struct Settings {
     /// Turns per contender in scenarios with long logs, where a turn takes seconds.
     pub long_rounds: u32,
     /// Duration of a turn.
-    #[serde(serialize_with = "seconds")]
     pub burst: Duration,
     /// Idle time of the disk between two turns.
-    #[serde(serialize_with = "seconds")]
     pub pause: Duration,
     /// Total time that a run may wait for a throttled disk.
-    #[serde(serialize_with = "seconds")]
     pub recovery: Duration,
     /// Memory to touch before each turn in RAM; more than a turn needs.
     pub touched_bytes: u64,
     /// Length of the logs to read and to open, and of the lag of a follower.
     pub log_entries: u64,
     /// The pause before each run of a steady load.
-    #[serde(serialize_with = "seconds")]
     pub steady_pause: Duration,
     /// Groups of the appends with a skewed load.
     pub skewed_groups: u64,
     /// Rounds per turn of the skewed load.
     pub skewed_rounds: usize,
     /// The work of a client before each append.
-    #[serde(serialize_with = "seconds")]
     pub work: Duration,
     /// Runs per contender under each steady load.
     pub steady_rounds: u32,
@@ -128,8 +121,4 @@ impl Settings {
             ..Settings::full(args)
         }
     }
-}
-
-fn seconds<S: serde::Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64(value.as_secs_f64())
 }

@@ -3,16 +3,17 @@
 //! In each round, groups are written, compacted, destroyed and replaced at random. Then all logs
 //! are compacted and the writes pause, so that every round ends with the same live data.
 
+mod plot;
+
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use raft_rocks::raft::eraftpb::ConfState;
 use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_bench::harness;
-use raft_rocks_bench::plot::{self, Chart, Line};
 
 use crate::args::SoakArgs;
 use crate::child;
@@ -242,8 +243,7 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         });
     }
 
-    let charts = RESOURCES.iter().map(|resource| chart(resource, &rounds));
-    plot::draw(&args.out, "soak.svg", charts.collect())?;
+    plot::draw(&args.out.join("soak.svg"), &rounds).context("drawing soak.svg")?;
 
     let violations = violations(&rounds);
     ensure!(violations.is_empty(), "{}", violations.join("; "));
@@ -274,25 +274,6 @@ fn violations(rounds: &[Round]) -> Vec<String> {
         violations.push(format!("{tables:.0} MiB of tables remained at rest"));
     }
     violations
-}
-
-fn chart(resource: &Resource, rounds: &[Round]) -> Chart {
-    let line = |system, usage: fn(&Round) -> &Usage| {
-        let point = |round: &Round| (round.written_gib, (resource.value)(usage(round)));
-        let points = rounds.iter().map(point).collect();
-        Line { system, points }
-    };
-    Chart {
-        title: resource.name.to_owned(),
-        x: "GiB written",
-        y: resource.unit,
-        lines: vec![
-            line("under load", |round| &round.loaded),
-            line("at rest", |round| &round.at_rest),
-        ],
-        log_x: false,
-        log_y: false,
-    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Parser};
 use raft_rocks_bench::harness::{idle, take_turns};
 use raft_rocks_bench::machine::file_system;
-use raft_rocks_bench::statistics::percentile;
+use raft_rocks_bench::report;
+use raft_rocks_bench::results::Results;
 use serde::{Deserialize, Serialize};
 
 use self::figures::Figures;
@@ -90,11 +91,11 @@ pub struct RunArgs {
 }
 
 /// A system in one build, and the results of its runs.
-struct Entrant {
-    name: String,
+pub struct Entrant {
+    pub name: String,
     program: PathBuf,
     system: System,
-    runs: Vec<Figures>,
+    pub runs: Vec<Vec<(String, f64)>>,
 }
 
 impl Entrant {
@@ -116,10 +117,9 @@ impl Entrant {
 
         let mut runs = Vec::new();
         for level in load.levels() {
-            runs.push(self.run_once(&Load::Killed(level), args)?);
+            runs.push(self.run_once(&Load::Killed(level), args)?.0);
         }
-        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-        Ok(Figures::combined(&runs, mean))
+        Ok(Figures::means(&runs))
     }
 
     /// Runs a load in a child process, on a new store.
@@ -152,20 +152,25 @@ impl Entrant {
 
 /// Runs all contenders in turns, and prints a table.
 pub fn compare(args: &SteadyArgs) -> Result<()> {
-    print!("{}", figures::table(&measure(args)?));
+    const SCENARIO: &str = "steady";
+    let mut results = Results::default();
+    for entrant in measure(args)? {
+        results.add_runs(SCENARIO, &entrant.name, &entrant.runs);
+    }
+
+    print!("{}", report::table(&results, SCENARIO));
     println!("\nFile system: {}", file_system(&args.dir));
     Ok(())
 }
 
-/// Returns the lowest, the median and the highest figures of each system.
-/// `load` has the arguments of `steady`.
-pub fn spreads(
+/// Runs the systems in turns. `load` has the arguments of `steady`.
+pub fn run_load(
     settings: &Settings,
     dir: &Path,
     systems: &[System],
     load: &str,
     runs: u32,
-) -> Result<Vec<[Figures; 3]>> {
+) -> Result<Vec<Entrant>> {
     if systems.is_empty() {
         return Ok(Vec::new());
     }
@@ -184,23 +189,18 @@ pub fn spreads(
         ""
     };
 
-    let columns = measure(&SteadyArgs {
+    measure(&SteadyArgs {
         load: parse(extra_args)?,
         dir: dir.to_owned(),
         system: systems.to_vec(),
         other_build: Vec::new(),
         runs,
         pause_ms: settings.steady_pause.as_millis().try_into()?,
-    })?;
-
-    let spread = |runs: &[Figures]| {
-        [0, 50, 100].map(|percent| Figures::combined(runs, |values| percentile(values, percent)))
-    };
-    Ok(columns.iter().map(|(_, runs)| spread(runs)).collect())
+    })
 }
 
-/// Returns the name and the runs of each contender.
-fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
+/// Returns each contender with its runs.
+fn measure(args: &SteadyArgs) -> Result<Vec<Entrant>> {
     let this_program = std::env::current_exe().context("finding this program")?;
     let first = *args.system.first().context("--system names no contender")?;
 
@@ -220,14 +220,10 @@ fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
         let figures = entrant
             .run(args)
             .with_context(|| format!("running {}", entrant.name))?;
-        entrant.runs.push(figures);
+        entrant.runs.push(figures.0);
         Ok(())
     })?;
-
-    Ok(entrants
-        .into_iter()
-        .map(|entrant| (entrant.name, entrant.runs))
-        .collect())
+    Ok(entrants)
 }
 
 /// Runs one contender once, and prints its figures as JSON.

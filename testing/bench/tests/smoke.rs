@@ -5,63 +5,17 @@
     reason = "tests may panic"
 )]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use serde_json::Value;
+use raft_rocks_bench::machine::file_system;
+use raft_rocks_bench::results::Results;
 use tempfile::TempDir;
 
-const APPENDERS: [&str; 8] = [
-    "raft-rocks",
-    "raft-engine",
-    "raft-engine-writer",
-    "rocksdb-tuned",
-    "rocksdb-untuned",
-    "rocksdb-naive",
-    "raw-append",
-    "raw-overwrite",
-];
-const MANY_GROUPS: [&str; 11] = [
-    "rocksdb-untuned-batch",
-    "raft-rocks",
-    "raft-rocks-batch",
-    "raft-rocks-threads",
-    "raft-engine",
-    "raft-engine-writer",
-    "raft-engine-writer-threads",
-    "raft-engine-batch",
-    "rocksdb-tuned",
-    "rocksdb-untuned",
-    "rocksdb-naive",
-];
-const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-tuned"];
-const OPENERS: [&str; 2] = ["raft-rocks", "raft-engine"];
-const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
-const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-writer"];
-
-/// The scenarios, with systems that must have a result in them.
-const SCENARIOS: [(&str, &[&str]); 18] = [
-    ("append_sync_1x256_g1", &APPENDERS),
-    ("append_sync_64x256_g1", &APPENDERS),
-    ("append_sync_1x256_g8", &MANY_GROUPS),
-    ("append_sync_1x256_g32", &MANY_GROUPS),
-    ("append_sync_1x256_g128", &MANY_GROUPS),
-    ("entries_sync_1x256_g1", &APPENDERS),
-    ("entries_sync_1x256_g128", &MANY_GROUPS),
-    ("append_cpu_1x256", &APPENDERS),
-    ("append_cpu_64x256", &APPENDERS),
-    ("append_skewed_g1024", &SUBMITTERS),
-    ("catch_up", &OPENERS),
-    ("read_cold_1000x256", &STORES),
-    ("open_1m_256", &OPENERS),
-    ("open_killed_1m_256", &QUICK_OPENERS),
-    ("steady_first_writes", &OPENERS),
-    ("steady_paced_g64", &OPENERS),
-    ("steady_short_log", &OPENERS),
-    ("steady_long_killed", &QUICK_OPENERS),
-];
+/// The results that the documents show.
+const PUBLISHED: &str = include_str!("../../../docs/store/benchmark.tsv");
 
 fn compare(dir: &Path, more: &[&str]) -> Output {
     compare_with(dir, dir, more)
@@ -84,20 +38,31 @@ fn new_dir() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-fn report(dir: &Path) -> Value {
-    serde_json::from_slice(&fs::read(dir.join("compare.json")).unwrap()).unwrap()
+fn results(dir: &Path) -> Results {
+    let text = fs::read_to_string(dir.join("compare.tsv")).unwrap();
+    text.parse().unwrap()
 }
 
-/// Returns the results by scenario and system.
-fn results(report: &Value) -> BTreeMap<(String, String), Value> {
-    let text = |value: &Value| value.as_str().unwrap().to_owned();
-    let results = report["results"].as_array().unwrap().iter();
-    results
-        .map(|result| {
-            let key = (text(&result["scenario"]), text(&result["system"]));
-            (key, result.clone())
-        })
-        .collect()
+/// Returns each scenario with each of its systems.
+fn entrants(results: &Results) -> BTreeSet<(&str, &str)> {
+    let rows = results.rows.iter();
+    rows.map(|row| (&*row.scenario, &*row.system)).collect()
+}
+
+/// Checks that a run has each published figure of the selected scenarios.
+fn check_figures(results: &Results, is_selected: fn(&str) -> bool) {
+    let published: Results = PUBLISHED.parse().unwrap();
+    for row in published.rows {
+        // Only a block device counts its requests.
+        if is_selected(&row.scenario) && !row.figure.starts_with("requests") {
+            let found = results.get(&row.scenario, &row.system, &row.figure);
+            let spread = found.unwrap_or_else(|| panic!("no {row:?} in {results}"));
+            assert!(
+                spread.value >= 0.0 && spread.rounds >= 1,
+                "{spread:?} for {row:?}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -107,37 +72,17 @@ fn compare_runs_every_contender_and_writes_report() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
 
-    let report = report(dir.path());
-    let results = results(&report);
-    for (scenario, systems) in SCENARIOS {
-        for system in systems {
-            let key = (scenario.to_owned(), (*system).to_owned());
-            let result = results.get(&key);
-            check_result(result.unwrap_or_else(|| panic!("no {key:?} in {report:#}")));
-        }
-    }
+    let results = results(dir.path());
+    check_figures(&results, |scenario| !scenario.starts_with("volume"));
+    assert!(results.setting.starts_with("Scale: smoke. Machine: "));
 
-    for part in ["machine", "options"] {
-        assert!(report[part].is_object(), "{part}");
-    }
-    for target in report["targets"].as_array().unwrap() {
-        assert!(target["measured"].is_number(), "{target}");
-    }
-
-    let table = String::from_utf8_lossy(&output.stdout);
-    let is_target_row = |line: &&str| {
-        let words = ["append_sync_1x256_g128", "raft-engine-writer", "<= 0.85"];
-        words.iter().all(|word| line.contains(word))
-    };
-    assert_eq!(table.lines().filter(is_target_row).count(), 1, "{table}");
-
+    let printed = String::from_utf8(output.stdout).unwrap();
     let markdown = fs::read_to_string(dir.path().join("compare.md")).unwrap();
-    assert!(markdown.contains("### read_cold_1000x256"), "{markdown}");
-    for plot in ["summary.svg", "latency.svg", "throughput.svg"] {
-        let svg = fs::read_to_string(dir.path().join(plot)).unwrap();
-        assert!(svg.contains("raft-rocks"), "{plot}");
-        assert!(markdown.contains(plot));
+    for report in [printed, markdown] {
+        assert!(report.contains("## read_cold_1000x256"), "{report}");
     }
+    let svg = fs::read_to_string(dir.path().join("summary.svg")).unwrap();
+    assert!(svg.contains("raft-rocks"));
 
     let left: Vec<_> = fs::read_dir(dir.path().join("data")).unwrap().collect();
     assert!(left.is_empty(), "the run has left {left:?}");
@@ -162,23 +107,12 @@ fn volume_scenarios_need_a_directory_and_describe_it() {
     assert!(output.status.success(), "{output:?}");
 
     // Four scenarios have four systems, and the restart has two.
-    let report = report(dir.path());
-    assert_eq!(results(&report).len(), 18);
-    results(&report).values().for_each(check_result);
-    assert_eq!(report["machine"]["volume"], report["machine"]["disk"]);
+    let results = results(dir.path());
+    assert_eq!(entrants(&results).len(), 18);
+    check_figures(&results, |scenario| scenario.starts_with("volume"));
+    let description = format!("network volume: {}.", file_system(&volume));
+    assert!(results.setting.ends_with(&description), "{results}");
     assert_eq!(volume.read_dir().unwrap().count(), 0);
-}
-
-fn check_result(result: &Value) {
-    for field in ["p50_us", "p99_us", "per_s", "value"] {
-        let value = result.get(field).unwrap_or_else(|| panic!("no {field}"));
-        let fits = value.is_null() || value.as_f64().is_some_and(|value| value >= 0.0);
-        assert!(fits, "{field} of {result}");
-    }
-    assert!(result["rounds"].as_u64().unwrap() >= 1, "{result}");
-    assert_eq!(result["unit"].is_null(), result["value"].is_null());
-    let measured = result.as_object().unwrap().values().any(Value::is_f64);
-    assert!(measured, "{result}");
 }
 
 #[test]
@@ -200,17 +134,14 @@ fn compare_runs_selected_scenarios_and_systems() {
     let output = compare(dir.path(), &chosen);
     assert!(output.status.success(), "{output:?}");
 
-    let results = results(&report(dir.path()));
-    let scenarios: BTreeSet<_> = results
-        .keys()
-        .map(|(scenario, _)| scenario.as_str())
-        .collect();
+    let results = results(dir.path());
+    let scenarios = BTreeSet::from_iter(results.rows.iter().map(|row| &row.scenario));
     let expected = ["open_1m_256", "open_killed_1m_256", "read_cold_1000x256"];
     assert!(scenarios.into_iter().eq(expected));
     // raft-rocks takes part in all three scenarios, and its quick open in two.
-    assert_eq!(results.len(), 5);
-    let read = ("read_cold_1000x256".to_owned(), "raft-rocks".to_owned());
-    assert_eq!(results[&read]["rounds"], 3);
+    assert_eq!(entrants(&results).len(), 5);
+    let read = results.get("read_cold_1000x256", "raft-rocks", "p50, us");
+    assert_eq!(read.unwrap().rounds, 3);
 }
 
 #[test]
@@ -229,7 +160,7 @@ fn compare_refuses_invalid_selection() {
 
     let output = compare_with(Path::new("/no-such-dir"), dir.path(), &[]);
     assert!(!output.status.success());
-    assert!(!dir.path().join("compare.json").exists());
+    assert!(!dir.path().join("compare.tsv").exists());
 }
 
 /// The command fails if a node does not apply its log, or if a read is not deferred.
@@ -263,7 +194,7 @@ fn steady_reports_each_load_for_each_build() {
     let dir = new_dir();
     let program = env!("CARGO_BIN_EXE_raft-rocks-bench");
 
-    // Each table has a column for each system, of which there are two by default, and one for the
+    // Each figure has a row for each system, of which there are two by default, and one for the
     // other build.
     for (load, row) in [
         ("paced --live-mib 1", "p99.9"),
@@ -290,12 +221,9 @@ fn steady_reports_each_load_for_each_build() {
         assert!(output.status.success(), "{output:?}");
 
         let table = String::from_utf8(output.stdout).unwrap();
-        let cells = table
-            .lines()
-            .find(|line| line.contains(row))
-            .unwrap()
-            .split('|');
-        let figures = cells.filter(|cell| cell.trim().parse::<f64>().is_ok());
+        let rows = table.lines().filter(|line| line.contains(row));
+        let values = rows.map(|line| line.split('|').nth(3).unwrap().trim());
+        let figures = values.filter(|value| value.replace(',', "").parse::<f64>().is_ok());
         assert_eq!(figures.count(), 3, "{table}");
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-loads");
 
-/// Runs the program once per load, and returns the words of each row of its table.
+/// Runs the program once per load, and returns the cells of each row of its tables.
 #[expect(clippy::unwrap_used, reason = "a test may stop")]
 fn table(arguments: &[&str]) -> Vec<Vec<String>> {
     let mut command = Command::new(PROGRAM);
@@ -17,15 +17,37 @@ fn table(arguments: &[&str]) -> Vec<Vec<String>> {
     assert!(output.status.success(), "{output:?}");
 
     let text = String::from_utf8(output.stdout).unwrap();
-    let words = |line: &str| line.split_whitespace().map(str::to_owned).collect();
-    text.lines().skip(1).map(words).collect()
+    let cells = |line: &str| line.split('|').map(|cell| cell.trim().to_owned()).collect();
+    let rows = text.lines().filter_map(|line| line.strip_prefix("| "));
+    rows.map(cells).collect()
+}
+
+const SYSTEM: usize = 1;
+const VALUE: usize = 2;
+const RATIO: usize = 5;
+
+/// Returns one cell of each row of a figure.
+fn column<'a>(rows: &'a [Vec<String>], figure: &str, cell: usize) -> Vec<&'a str> {
+    let rows = rows
+        .iter()
+        .filter(|row| row.first().is_some_and(|name| name == figure));
+    rows.filter_map(|row| row.get(cell))
+        .map(String::as_str)
+        .collect()
+}
+
+fn count_positive(cells: &[&str]) -> usize {
+    let numbers = cells
+        .iter()
+        .flat_map(|cell| cell.replace(',', "").parse::<f64>());
+    numbers.filter(|number| *number > 0.0).count()
 }
 
 #[test]
 fn kill_of_the_leader_fails_no_command_of_a_follower() {
     let rows = table(&["failover"]);
 
-    assert_eq!(rows[0].last().unwrap(), "0", "{rows:?}");
+    assert_eq!(column(&rows, "failures", VALUE), ["0"], "{rows:?}");
 }
 
 #[test]
@@ -39,10 +61,18 @@ fn table_compares_each_kind_of_client_with_a_baseline() {
         "reads",
     ]);
 
-    let builds = Vec::from_iter(rows.iter().map(|row| row[1].as_str()));
-    assert_eq!(builds, ["this", "baseline", "ratio"].repeat(2));
-    for figure in rows.iter().flat_map(|row| &row[2..8]) {
-        assert!(figure.parse::<f64>().unwrap() > 0.0, "{rows:?}");
+    for figure in [
+        "per second",
+        "p50, ms",
+        "p99, ms",
+        "pause, ms",
+        "packets",
+        "CPU, us",
+    ] {
+        let builds = column(&rows, figure, SYSTEM);
+        assert_eq!(builds, ["this build", "baseline"].repeat(2));
+        assert_eq!(count_positive(&column(&rows, figure, VALUE)), 4, "{rows:?}");
+        assert_eq!(count_positive(&column(&rows, figure, RATIO)), 2, "{rows:?}");
     }
 }
 
@@ -50,10 +80,8 @@ fn table_compares_each_kind_of_client_with_a_baseline() {
 fn five_nodes_and_a_silent_leader_have_their_pauses_measured() {
     let rows = table(&["--millis", "200", "failover-5", "silent-leader"]);
 
-    assert_eq!(rows.len(), 2);
-    for row in &rows {
-        assert!(row[5].parse::<f64>().unwrap() > 0.0, "{rows:?}");
-    }
+    let pauses = column(&rows, "pause, ms", VALUE);
+    assert_eq!(count_positive(&pauses), 2, "{rows:?}");
 }
 
 /// The program fails if the rows differ.
@@ -66,7 +94,7 @@ fn new_member_needs_a_snapshot_and_a_returning_one_does_not() {
     ];
     let rows = table(&[&sizes[..], &["join", "return"]].concat());
 
-    let snapshots = Vec::from_iter(rows.iter().map(|row| row.last().unwrap()));
+    let snapshots = column(&rows, "snapshots", VALUE);
     assert_eq!(snapshots, ["1", "0"], "{rows:?}");
 }
 
@@ -75,16 +103,15 @@ fn both_kills_next_to_a_slow_member_have_a_row() {
     let sizes = ["--backlog-seconds=1", "--recovery-seconds=1"];
     let rows = table(&[&sizes[..], &["backlog-leader", "backlog-follower"]].concat());
 
-    let lens = Vec::from_iter(rows.iter().map(Vec::len));
-    assert_eq!(lens, [8, 8], "{rows:?}");
+    // Each table has a header and six figures.
+    assert_eq!(rows.len(), 2 * 7, "{rows:?}");
+    assert_eq!(column(&rows, "relative rate", VALUE).len(), 2, "{rows:?}");
 }
 
 #[test]
 fn each_node_with_writers_has_a_share_of_a_slow_group() {
     let rows = table(&["--backlog-seconds=3", "throttled", "spread"]);
 
-    assert_eq!(rows.len(), 2);
-    for row in &rows {
-        assert!(row[3].parse::<f64>().unwrap() > 0.0, "{rows:?}");
-    }
+    let shares = column(&rows, "least share", VALUE);
+    assert_eq!(count_positive(&shares), 2, "{rows:?}");
 }

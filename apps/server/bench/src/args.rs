@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
-/// Compares three nodes of raft-rocks-server with three of etcd; writes cluster.json and a plot
+/// Compares three nodes of raft-rocks-server with three of etcd; writes cluster.tsv and cluster.md
 #[derive(Parser)]
 #[command(version)]
 pub struct Args {

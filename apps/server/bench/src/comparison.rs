@@ -10,19 +10,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::time::ClockId;
-use raft_rocks_bench::disk::Pace;
+use raft_rocks_bench::disk::{Pace, SyncLatency};
 use raft_rocks_bench::harness::{Samples, take_turns};
+use raft_rocks_bench::results::Results;
 use raft_rocks_bench::statistics::median;
+use raft_rocks_bench::{machine, report};
 use raft_rocks_testkit::cluster::Program;
 use tokio::runtime::Runtime;
 
 use crate::args::Args;
 use crate::etcd::Etcd;
-use crate::failover::{Failover, Fault};
-use crate::load::{Address, Burst, Client, Workload};
-use crate::report::{Disk, Report, Row, SERVER};
+use crate::failover::Fault;
+use crate::load::{Address, Burst, Client, Figures, VALUE_BYTES, Workload};
 use crate::server::Server;
-use crate::{activity, failover, load, server};
+use crate::{failover, load, server};
 
 const WARM_UP_CLIENTS: usize = 64;
 /// Idle time of the disk between two turns.
@@ -40,7 +41,7 @@ enum System {
 impl System {
     fn name(&self) -> &'static str {
         match self {
-            System::Server(_) => SERVER,
+            System::Server(_) => "raft-rocks-server",
             System::Baseline(_) => "baseline",
             System::Etcd(_) => "etcd",
         }
@@ -93,14 +94,14 @@ impl System {
     }
 
     /// Kills or stops the leader while clients write at a follower.
-    async fn fail_over(&self, fault: Fault, time: Duration) -> Result<Failover> {
+    async fn fail_over(&self, fault: Fault, time: Duration) -> Result<Figures> {
         let leader = self.leader().await?;
         let mut followers = Vec::from_iter(self.addresses().into_iter().zip(self.nodes()));
         let position = followers.iter().position(|(address, _)| *address == leader);
         let (_, victim) = followers.remove(position.context("the leader is no known node")?);
 
         let (follower, _) = followers.first().context("the cluster has no follower")?;
-        failover::measure(self.name(), fault, victim, follower, time).await
+        failover::measure(fault, victim, follower, time).await
     }
 }
 
@@ -116,19 +117,75 @@ pub fn run(args: &Args) -> Result<()> {
         );
     }
 
-    let mut report = Report::new(args, etcd.clone());
+    let mut results = Results {
+        setting: describe_run(args),
+        notes: Vec::from_iter(etcd.clone()),
+        rows: Vec::new(),
+    };
     for dir in &args.dirs {
         std::fs::create_dir_all(dir)?;
-        let mut disk = Disk::new(dir)?;
-        println!("{}", disk.line());
-        measure(args, &runtime, dir, etcd.is_some(), &mut disk)?;
-        measure_failovers(args, &runtime, dir, etcd.is_some(), &mut disk)?;
-        report.add(disk);
+        results.notes.push(describe_disk(dir)?);
+        measure(args, &runtime, dir, etcd.is_some(), &mut results)?;
+        measure_failovers(args, &runtime, dir, etcd.is_some(), &mut results)?;
         // The report is saved after each directory, because the next one may be too small.
-        report.write(&args.out)?;
+        report::write(&results, &args.out, "cluster")?;
     }
-    report.print(&args.out);
+
+    println!("\n{}", report::introduction(&results));
+    println!("{}: cluster.md, cluster.tsv", args.out.display());
     Ok(())
+}
+
+/// Describes the scale and the machine. The load average shows other users of the machine.
+fn describe_run(args: &Args) -> String {
+    let first_dir = args.dirs.first().cloned().unwrap_or_default();
+    let machine = machine::describe(&first_dir, Path::new("/dev/shm"));
+    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    format!(
+        "Scale: {} runs of {} turns of {} ms, values of {VALUE_BYTES} B. Machine: {machine}. \
+         Load average: {}.",
+        args.runs,
+        args.rounds,
+        args.burst_ms,
+        load.trim()
+    )
+}
+
+/// Measures the syncs of one file, and of three files at the same time, without the systems.
+fn describe_disk(dir: &Path) -> Result<String> {
+    let one = SyncLatency::measure(dir, 1)?;
+    let three = SyncLatency::measure(dir, 3)?;
+    Ok(format!(
+        "{} ({}): a sync takes {:.1} us (p99 {:.1}), one of three {:.1} us (p99 {:.1})",
+        dir.display(),
+        machine::file_system(dir),
+        one.p50_us,
+        one.p99_us,
+        three.p50_us,
+        three.p99_us
+    ))
+}
+
+/// The figures of all runs of a scenario, by system.
+#[derive(Default)]
+struct Runs(Vec<(&'static str, Vec<Figures>)>);
+
+impl Runs {
+    fn push(&mut self, system: &'static str, figures: Figures) {
+        match self.0.iter_mut().find(|(name, _)| *name == system) {
+            Some((_, runs)) => runs.push(figures),
+            None => self.0.push((system, vec![figures])),
+        }
+    }
+
+    /// Adds the runs to `results`, and prints their table.
+    fn report(self, results: &mut Results, dir: &Path, load: &str) {
+        let scenario = format!("{load} in {}", dir.display());
+        for (system, runs) in self.0 {
+            results.add_runs(&scenario, system, &runs);
+        }
+        print!("{}", report::table(results, &scenario));
+    }
 }
 
 /// Measures all systems with their data in `dir`.
@@ -137,7 +194,7 @@ fn measure(
     runtime: &Runtime,
     dir: &Path,
     has_etcd: bool,
-    disk: &mut Disk,
+    results: &mut Results,
 ) -> Result<()> {
     let data = tempfile::tempdir_in(dir)?;
     let systems = runtime.block_on(start(args, data.path(), has_etcd))?;
@@ -157,24 +214,21 @@ fn measure(
     }
 
     let bar = progress(args)?;
-    for clients in args.clients.iter().copied() {
-        let workload = Workload::Puts { clients };
-        let rows = load.all_runs(args, &systems, workload, &bar)?;
-        for (system, mut row) in systems.iter().zip(rows) {
-            // The counts come from a turn of their own, because counting slows the nodes down.
-            let puts = || Ok(load.turn(system, workload)?.0.latencies.len());
-            row.activity = activity::count(&system.nodes(), puts)?;
-            bar.suspend(|| println!("{}", row.line()));
-            disk.add(row);
-        }
-    }
-
-    let workload = Workload::Gets {
+    let puts = args
+        .clients
+        .iter()
+        .map(|&clients| Workload::Puts { clients });
+    let gets = Workload::Gets {
         writers: args.writers,
     };
-    for row in load.all_runs(args, &systems, workload, &bar)? {
-        bar.suspend(|| println!("{}", row.line_of_gets()));
-        disk.add_gets(row);
+    for workload in puts.chain([gets]) {
+        bar.set_message(workload.name());
+        let mut runs = Runs::default();
+        for run in 0..args.runs {
+            load.run(args, &systems, workload, run, &mut runs)?;
+            bar.inc(1);
+        }
+        bar.suspend(|| runs.report(results, dir, &workload.name()));
     }
     bar.finish_and_clear();
     Ok(())
@@ -186,19 +240,20 @@ fn measure_failovers(
     runtime: &Runtime,
     dir: &Path,
     has_etcd: bool,
-    disk: &mut Disk,
+    results: &mut Results,
 ) -> Result<()> {
     let time = Duration::from_millis(args.failover_ms);
 
-    for _ in 0..args.runs {
-        for fault in [Fault::Kill, Fault::Silence] {
+    for fault in [Fault::Kill, Fault::Silence] {
+        let mut runs = Runs::default();
+        for _ in 0..args.runs {
             let data = tempfile::tempdir_in(dir)?;
             for system in runtime.block_on(start(args, data.path(), has_etcd))? {
-                let failover = runtime.block_on(system.fail_over(fault, time))?;
-                println!("{}", failover.line());
-                disk.add_failover(failover);
+                let figures = runtime.block_on(system.fail_over(fault, time))?;
+                runs.push(system.name(), figures);
             }
         }
+        runs.report(results, dir, fault.name());
     }
     Ok(())
 }
@@ -259,34 +314,15 @@ impl Load<'_> {
             .with_context(|| format!("{workload:?} on {}", system.name()))
     }
 
-    /// Returns the medians of all runs of a workload, in the order of `systems`.
-    fn all_runs(
-        &mut self,
-        args: &Args,
-        systems: &[System],
-        workload: Workload,
-        bar: &ProgressBar,
-    ) -> Result<Vec<Row>> {
-        let mut runs = Vec::new();
-        for run in 0..args.runs {
-            runs.push(self.run(args, systems, workload, run, bar)?);
-        }
-
-        let names = Vec::from_iter(systems.iter().map(System::name));
-        Ok(medians(workload.clients(), &names, &runs))
-    }
-
-    /// Measures all systems in turns with one workload.
+    /// Measures all systems in turns with one workload, and adds their figures to `runs`.
     fn run(
         &mut self,
         args: &Args,
         systems: &[System],
         workload: Workload,
         run: u32,
-        bar: &ProgressBar,
-    ) -> Result<Vec<Row>> {
-        let clients = workload.clients();
-        bar.set_message(format!("{clients} clients"));
+        runs: &mut Runs,
+    ) -> Result<()> {
         let mut pace = Pace::new(self.dir, PAUSE, RECOVERY)?;
         let mut measured: Vec<_> = systems
             .iter()
@@ -308,69 +344,15 @@ impl Load<'_> {
                 Ok(())
             },
         )?;
-        bar.inc(1);
 
-        let row = |(system, (samples, cpu_us)): (&System, (Samples, Vec<f64>))| {
-            let summary = samples.summary();
-            Row {
-                clients,
-                system: system.name(),
-                per_s: summary.per_s.unwrap_or_default(),
-                p50_us: summary.p50_us,
-                p99_us: summary.p99_us,
-                cpu_us: median(cpu_us),
-                activity: None,
+        for (system, (samples, cpu_us)) in measured {
+            let mut figures = Figures::new();
+            for (name, spread) in samples.figures() {
+                figures.push((name, spread.value));
             }
-        };
-        Ok(measured.into_iter().map(row).collect())
-    }
-}
-
-/// Returns the medians of several runs, separately for each field.
-fn medians(clients: usize, systems: &[&'static str], runs: &[Vec<Row>]) -> Vec<Row> {
-    let row = |system: &'static str| {
-        let median_of = |field: fn(&Row) -> f64| {
-            let rows = runs.iter().flatten();
-            median(rows.filter(|row| row.system == system).map(field).collect())
-        };
-        Row {
-            clients,
-            system,
-            per_s: median_of(|row| row.per_s),
-            p50_us: median_of(|row| row.p50_us),
-            p99_us: median_of(|row| row.p99_us),
-            cpu_us: median_of(|row| row.cpu_us),
-            activity: None,
+            figures.push(("CPU time of all nodes per request, us", median(cpu_us)));
+            runs.push(system.name(), figures);
         }
-    };
-    systems.iter().map(|system| row(system)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn medians_are_separate_for_each_field() {
-        let row = |system, per_s, p50_us| Row {
-            clients: 4,
-            system,
-            per_s,
-            p50_us,
-            p99_us: 3.0,
-            cpu_us: 4.0,
-            activity: None,
-        };
-        let runs = [
-            vec![row("a", 10.0, 1.0), row("b", 7.0, 2.0)],
-            vec![row("a", 30.0, 900.0), row("b", 7.0, 2.0)],
-            vec![row("a", 20.0, 5.0), row("b", 7.0, 2.0)],
-        ];
-        let rows = medians(4, &["a", "b"], &runs);
-        let found: Vec<_> = rows
-            .iter()
-            .map(|row| (row.system, row.per_s, row.p50_us))
-            .collect();
-        assert_eq!(found, [("a", 20.0, 5.0), ("b", 7.0, 2.0)]);
+        Ok(())
     }
 }

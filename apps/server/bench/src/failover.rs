@@ -8,18 +8,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use raft_rocks_testkit::Signal;
 use raft_rocks_testkit::cluster::Program;
-use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::interval;
 
-use crate::load::{Address, VALUE_BYTES};
+use crate::load::{Address, Figures, VALUE_BYTES};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 const WRITES_BEFORE_FAULT: usize = 100;
 
 /// The way in which the leader is lost.
-#[derive(Clone, Copy, Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug)]
 pub enum Fault {
     /// The leader's process ends, so its port refuses connections.
     Kill,
@@ -28,6 +26,14 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Returns the name in the report.
+    pub fn name(self) -> &'static str {
+        match self {
+            Fault::Kill => "killed leader",
+            Fault::Silence => "silent leader",
+        }
+    }
+
     fn signal(self) -> Signal {
         match self {
             Fault::Kill => Signal::SIGKILL,
@@ -36,39 +42,14 @@ impl Fault {
     }
 }
 
-/// The result of one fault.
-#[derive(Clone, Debug, Serialize)]
-pub struct Failover {
-    pub system: &'static str,
-    pub fault: Fault,
-    /// The longest time without a successful write.
-    pub pause_ms: f64,
-    pub writes: usize,
-    pub failed_writes: usize,
-}
-
-impl Failover {
-    pub fn line(&self) -> String {
-        let fault = match self.fault {
-            Fault::Kill => "kill of the leader",
-            Fault::Silence => "silent leader",
-        };
-        format!(
-            "{fault:18}  {:18} pause {:>6.0} ms  {} of {} writes failed",
-            self.system, self.pause_ms, self.failed_writes, self.writes
-        )
-    }
-}
-
 /// Writes at `follower`, causes the fault of `leader`, and begins further writes for `time`. Waits
-/// for them all.
+/// for them all. The *pause* among the figures is the longest time without a successful write.
 pub async fn measure(
-    system: &'static str,
     fault: Fault,
     leader: &Program,
     follower: &Address,
     time: Duration,
-) -> Result<Failover> {
+) -> Result<Figures> {
     let writes = WRITES_BEFORE_FAULT + time.div_duration_f64(WRITE_INTERVAL) as usize;
     let mut pace = interval(WRITE_INTERVAL);
     let mut clients = JoinSet::new();
@@ -92,13 +73,11 @@ pub async fn measure(
     let pauses = successes.iter().zip(later).map(|(from, to)| *to - *from);
     let pause = pauses.max().context("no write has succeeded")?;
 
-    Ok(Failover {
-        system,
-        fault,
-        pause_ms: pause.as_secs_f64() * 1e3,
-        writes,
-        failed_writes,
-    })
+    Ok(vec![
+        ("pause, ms", pause.as_secs_f64() * 1e3),
+        ("writes", writes as f64),
+        ("failed writes", failed_writes as f64),
+    ])
 }
 
 /// Makes one write on a new connection, and returns the time of its success.

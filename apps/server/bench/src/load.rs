@@ -15,6 +15,9 @@ use crate::{etcd, server};
 /// Size of the values, which are random.
 pub const VALUE_BYTES: usize = 256;
 
+/// The named results of one system in one run.
+pub type Figures = Vec<(&'static str, f64)>;
+
 /// The requests of a turn.
 #[derive(Clone, Copy, Debug)]
 pub enum Workload {
@@ -25,6 +28,14 @@ pub enum Workload {
 }
 
 impl Workload {
+    /// Returns the name in the report.
+    pub fn name(self) -> String {
+        match self {
+            Workload::Puts { clients } => format!("puts of {clients} clients"),
+            Workload::Gets { writers } => format!("gets next to {writers} writers"),
+        }
+    }
+
     pub fn clients(self) -> usize {
         match self {
             Workload::Puts { clients } => clients,

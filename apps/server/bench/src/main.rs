@@ -1,12 +1,10 @@
 //! Compares three nodes of raft-rocks-server with three of etcd, and with another build of itself.
 
-mod activity;
 mod args;
 mod comparison;
 mod etcd;
 mod failover;
 mod load;
-mod report;
 mod server;
 
 use clap::Parser as _;

@@ -3,17 +3,14 @@
 //!
 //! The test has its own `main`: with the arguments of a node it runs one, so that the benchmark
 //! needs no other program.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "tests may panic"
-)]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, ExitCode};
 
 use libtest_mimic::{Arguments, Trial};
-use serde_json::Value;
+use raft_rocks_bench::results::Results;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
@@ -54,53 +51,43 @@ fn check_report(etcd: &str, systems: &[&str]) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
 
-    let report = fs::read(dir.path().join("cluster.json")).unwrap();
-    let report: Value = serde_json::from_slice(&report).unwrap();
-    let disk = &report["disks"][0];
-    assert!(disk["sync"][0]["p50_us"].as_f64().unwrap() > 0.0);
+    let text = fs::read_to_string(dir.path().join("cluster.tsv")).unwrap();
+    let results: Results = text.parse().unwrap();
+    let (_, sync) = results.notes.last().unwrap().split_once("takes ").unwrap();
+    let (sync_us, _) = sync.split_once(" us").unwrap();
+    assert!(sync_us.parse::<f64>().unwrap() > 0.0, "{text}");
 
-    let rows = disk["results"].as_array().unwrap();
-    let clients_and_system = |row: &Value| {
-        (
-            row["clients"].as_u64(),
-            row["system"].as_str().map(str::to_owned),
-        )
-    };
-    let found: Vec<_> = rows.iter().map(clients_and_system).collect();
-    let expected = [1, 4].into_iter().flat_map(|clients| {
-        let systems = systems.iter();
-        systems.map(move |system| (Some(clients), Some((*system).to_owned())))
-    });
-    assert_eq!(found, expected.collect::<Vec<_>>());
+    let measured = BTreeSet::from_iter(results.rows.iter().map(|row| row.system.as_str()));
+    assert_eq!(measured, BTreeSet::from_iter(systems.iter().copied()));
 
-    let gets = disk["gets"].as_array().unwrap();
-    assert_eq!(
-        Vec::from_iter(gets.iter().map(|row| row["system"].as_str().unwrap())),
-        systems
-    );
+    for system in systems {
+        let value = |load: &str, figure| {
+            let scenario = format!("{load} in {}", dir.path().join("data").display());
+            results.get(&scenario, system, figure).unwrap().value
+        };
 
-    for row in rows.iter().chain(gets) {
-        let number = |name: &str| row[name].as_f64().unwrap();
-        assert!(number("per_s") > 0.0 && number("cpu_us") > 0.0, "{row}");
-        assert!(
-            0.0 < number("p50_us") && number("p50_us") <= number("p99_us"),
-            "{row}"
-        );
-    }
-
-    let failovers = disk["failovers"].as_array().unwrap();
-    assert_eq!(failovers.len(), 2 * systems.len());
-    for (failovers, fault) in failovers.chunks(systems.len()).zip(["kill", "silence"]) {
-        for (failover, system) in failovers.iter().zip(systems) {
-            assert_eq!(failover["system"], *system);
-            assert_eq!(failover["fault"], fault);
-            assert!(failover["pause_ms"].as_f64().unwrap() > 0.0, "{failover}");
+        for load in [
+            "puts of 1 clients",
+            "puts of 4 clients",
+            "gets next to 16 writers",
+        ] {
+            for figure in [
+                "per second",
+                "p50, us",
+                "CPU time of all nodes per request, us",
+            ] {
+                assert!(value(load, figure) > 0.0, "{text}");
+            }
+            assert!(value(load, "p50, us") <= value(load, "p99, us"), "{text}");
+        }
+        for load in ["killed leader", "silent leader"] {
+            assert!(value(load, "pause, ms") > 0.0, "{text}");
         }
     }
 
-    let plot = fs::read_to_string(dir.path().join("cluster.svg")).unwrap();
+    let report = fs::read_to_string(dir.path().join("cluster.md")).unwrap();
     for system in systems {
-        assert!(plot.contains(system), "the plot lacks {system}");
+        assert!(report.contains(system), "the report lacks {system}");
     }
 
     // A run removes its data.

@@ -14,7 +14,6 @@ use super::run::{Kind, Run, Scenario};
 use crate::clients::{self, Client, Model, Shape};
 use crate::contenders::{self, Contender, Setup, Store};
 use crate::logs::new_dir;
-use crate::outcome::Outcome;
 
 const WARM_UP: Shape = Shape::new(64, 1024, 1);
 
@@ -64,10 +63,11 @@ fn run_all(
     let mut instances = open_all(run, &scenarios, dir)?;
 
     for (scenario, shape) in scenarios {
-        run_one(run, scenario, shape, &mut instances, &mut pace)
-            .with_context(|| format!("scenario {}", scenario.name))?;
+        run.measure(&scenario, |run, scenario| {
+            run_one(run, scenario, shape, &mut instances, &mut pace)
+        })?;
     }
-    run.report.add_wait(pace.waited());
+    run.note_wait(pace.waited());
     Ok(())
 }
 
@@ -149,12 +149,11 @@ struct Participant {
 
 fn run_one(
     run: &mut Run,
-    scenario: Scenario,
+    scenario: &Scenario,
     shape: Shape,
     instances: &mut Instances,
     pace: &mut Pace,
 ) -> Result<()> {
-    run.start(&scenario);
     let mut participants = Vec::new();
     for system in scenario.participants(&run.systems) {
         if let Some(model) = Model::of(system, shape.groups) {
@@ -185,8 +184,8 @@ fn run_one(
     )?;
 
     for participant in participants {
-        let summary = participant.samples.summary();
-        run.add(Outcome::timed(scenario.name, participant.name, summary));
+        let figures = participant.samples.figures();
+        run.results.add(scenario.name, participant.name, figures);
     }
     Ok(())
 }
@@ -202,7 +201,7 @@ fn turn(
     let burst = clients::burst(contender, participant.model, clients, shape, duration)?;
     burst.add_to(&mut participant.samples, shape);
 
-    // This compaction is not timed; `stall_max` measures appends during compactions.
+    // This compaction is not timed; `steady_paced_*` measure appends during compactions.
     for client in clients {
         client.compact(contender)?;
     }

@@ -4,17 +4,16 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use raft_rocks_bench::disk::Pace;
-use raft_rocks_bench::harness::{Samples, take_turns};
-use raft_rocks_bench::statistics::median;
+use raft_rocks_bench::harness::{Samples, join, take_turns};
+use raft_rocks_bench::results::Spread;
 use tempfile::TempDir;
 
 use super::run::{Run, Scenario};
 use crate::clients::{self, Client, Model, Shape};
 use crate::contenders::{Contender, System};
 use crate::logs::End;
-use crate::outcome::Outcome;
 use crate::settings::Settings;
 
 const SHAPE: Shape = Shape::ready(1, 256, 1);
@@ -37,7 +36,6 @@ struct Participant {
 /// Measures appends with and without the reader, and the reader's rate. The old entries are in no
 /// entry cache; the page cache of the kernel stays warm for all contenders.
 pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
-    run.start(scenario);
     let settings = &run.settings;
     let mut participants = Vec::new();
     for system in scenario.participants(&run.systems) {
@@ -61,16 +59,20 @@ pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
         result.context(participant.system.name())
     };
     take_turns(&mut participants, settings.rounds, settings.seed, turn)?;
-    run.report.add_wait(pace.waited());
+    run.note_wait(pace.waited());
 
     for participant in participants {
-        let alone = participant.alone.summary();
-        let summary = participant.with_reader.summary();
-        let outcome = Outcome::timed(scenario.name, participant.system.name(), summary)
-            .with_detail("read_entries_per_s", median(participant.read_rates))
-            .with_detail("alone_p50_us", alone.p50_us)
-            .with_detail("alone_p99_us", alone.p99_us);
-        run.add(outcome);
+        let mut figures = participant.with_reader.figures();
+        figures.extend([
+            (
+                "read entries per second",
+                Spread::of(participant.read_rates),
+            ),
+            ("p50 alone, us", participant.alone.p50_us()),
+            ("p99 alone, us", participant.alone.p99_us()),
+        ]);
+        run.results
+            .add(scenario.name, participant.system.name(), figures);
     }
     Ok(())
 }
@@ -94,8 +96,7 @@ impl Participant {
         let rate = thread::scope(|scope| -> Result<f64> {
             let reader = scope.spawn(move || read(contender, reads, settings));
             append(&mut self.with_reader)?;
-            let rate = reader.join();
-            rate.unwrap_or_else(|_| Err(anyhow!("the reader panicked")))
+            join(reader)
         })?;
         self.read_rates.push(rate);
         Ok(())

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use raft_rocks_bench::harness::{take_turns, timed};
-use raft_rocks_bench::statistics::{median, range};
+use raft_rocks_bench::results::Spread;
 
 use super::run::{Run, Scenario};
 use crate::child::ENTRY_BYTES;
 use crate::contenders::System;
 use crate::entries::Source;
 use crate::logs::End;
-use crate::outcome::Outcome;
 
 /// Measures the time from the open of an applied log to its first durable append. Only
 /// [`System::RaftRocks`] verifies all its entries.
@@ -22,7 +21,6 @@ pub fn open(run: &mut Run, scenario: &Scenario, end: End) -> Result<()> {
         .after(length)
         .fill(&mut next, 1, ENTRY_BYTES);
 
-    run.start(scenario);
     let mut systems = scenario.participants(&run.systems);
     let mut times: BTreeMap<System, Vec<f64>> = BTreeMap::new();
     let rounds = scenario.rounds(&run.settings);
@@ -45,11 +43,8 @@ pub fn open(run: &mut Run, scenario: &Scenario, end: End) -> Result<()> {
     })?;
 
     for (system, times) in times {
-        let value = median(times.clone());
-        run.add(Outcome {
-            ranges: [("value".to_owned(), range(times))].into(),
-            ..Outcome::value(scenario.name, system.name(), value, "ms", rounds)
-        });
+        let figure = ("first durable append, ms", Spread::of(times));
+        run.results.add(scenario.name, system.name(), [figure]);
     }
     Ok(())
 }

@@ -1,16 +1,17 @@
 //! The scenarios, and the state that they share.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
+use raft_rocks_bench::report;
+use raft_rocks_bench::results::Results;
 
 use crate::clients::{Model, Shape};
 use crate::contenders::System;
 use crate::entries::Noise;
 use crate::logs::{End, Logs};
-use crate::outcome::Outcome;
-use crate::report::Report;
 use crate::settings::Settings;
 
 /// A named measurement.
@@ -61,7 +62,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 27] = [
+pub const SCENARIOS: &[Scenario] = &[
     scenario(
         "append_sync_1x256_g1",
         Kind::Append(Shape::ready(1, 256, 1)),
@@ -208,20 +209,31 @@ pub struct Run {
     pub noise: Noise,
     pub logs: Logs,
     pub progress: ProgressBar,
-    pub report: Report,
+    pub results: Results,
 }
 
 impl Run {
-    /// Shows the scenario in the progress bar.
-    pub fn start(&self, scenario: &Scenario) {
+    /// Shows the scenario in the progress bar, lets `add_results` measure it, and prints its table.
+    pub fn measure(
+        &mut self,
+        scenario: &Scenario,
+        add_results: impl FnOnce(&mut Run, &Scenario) -> Result<()>,
+    ) -> Result<()> {
         self.progress.set_message(scenario.name);
+        add_results(self, scenario).with_context(|| format!("scenario {}", scenario.name))?;
+
+        let table = report::table(&self.results, scenario.name);
+        self.progress.suspend(|| print!("{table}"));
+        Ok(())
     }
 
-    /// Prints a result and adds it to the report.
-    pub fn add(&mut self, outcome: Outcome) {
-        let line = outcome.line();
-        self.progress.suspend(|| eprintln!("{line}"));
-        self.report.add(outcome);
+    /// Notes the time that was spent waiting for a throttled disk.
+    pub fn note_wait(&mut self, waited: Duration) {
+        if !waited.is_zero() {
+            let seconds = waited.as_secs_f64();
+            let note = format!("waited {seconds:.1} s for a throttled disk");
+            self.results.notes.push(note);
+        }
     }
 }
 

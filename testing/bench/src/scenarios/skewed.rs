@@ -8,13 +8,13 @@ use anyhow::{Context as _, Result};
 use raft_rocks_bench::disk::Pace;
 use raft_rocks_bench::harness::{Samples, idle, take_turns, timed};
 use raft_rocks_bench::machine::cpu_time;
+use raft_rocks_bench::results::Spread;
 
 use super::append::{self, Instance};
 use super::run::{Run, Scenario};
 use crate::child::ENTRY_BYTES;
 use crate::clients::{Shape, submit_round};
 use crate::contenders::System;
-use crate::outcome::Outcome;
 
 /// Entries per round. Those of one group form one append, as in a Ready.
 const ROUND_ENTRIES: usize = 128;
@@ -34,7 +34,6 @@ struct Participant {
 /// Measures the same rounds of appends in each system; an append has the latency of its round.
 /// The CPU time is that of the whole process, with compactions and the last flush.
 pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
-    run.start(scenario);
     let settings = &run.settings;
     let mut participants = Vec::new();
     for system in scenario.participants(&run.systems) {
@@ -64,7 +63,7 @@ pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
         Ok(())
     };
     take_turns(&mut participants, settings.rounds, settings.seed, turn)?;
-    run.report.add_wait(pace.waited());
+    run.note_wait(pace.waited());
 
     for participant in participants {
         let start = cpu_time()?;
@@ -72,9 +71,11 @@ pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
         let cpu = participant.cpu + (cpu_time()? - start);
 
         let micros = cpu.as_secs_f64() * 1e6 / participant.appends as f64;
-        let summary = participant.samples.summary();
-        let outcome = Outcome::timed(scenario.name, participant.system.name(), summary);
-        run.add(outcome.with_detail("cpu_us_per_append", micros));
+        let per_append = Spread::pooled(micros, run.settings.rounds as usize);
+        let mut figures = participant.samples.figures();
+        figures.push(("CPU time per append, us", per_append));
+        run.results
+            .add(scenario.name, participant.system.name(), figures);
     }
     Ok(())
 }

@@ -1,10 +1,11 @@
-//! The results of runs, and their table.
+//! The results of one run, which its process prints as JSON.
 
 use std::path::Path;
 use std::time::Duration;
 
 use raft_rocks_bench::disk;
-use raft_rocks_bench::statistics::{per_mille, percentile};
+use raft_rocks_bench::results::values_by_figure;
+use raft_rocks_bench::statistics::per_mille;
 use serde::{Deserialize, Serialize};
 
 /// The named results of one run, in the order of the table.
@@ -28,15 +29,13 @@ impl Figures {
         }
     }
 
-    /// Combines the values of each figure in several runs. `combine` gets them in ascending order.
-    pub fn combined(runs: &[Figures], combine: impl Fn(&[f64]) -> f64) -> Figures {
-        let mut combined = Figures::default();
-        if let Some(Figures(first_run)) = runs.first() {
-            for (name, _) in first_run {
-                combined.add(name, combine(&sorted(name, runs)));
-            }
+    /// Returns the mean of each figure in several runs.
+    pub fn means(runs: &[Vec<(String, f64)>]) -> Figures {
+        let mut means = Figures::default();
+        for (name, values) in values_by_figure(runs) {
+            means.add(name, values.iter().sum::<f64>() / values.len() as f64);
         }
-        combined
+        means
     }
 
     /// Adds percentiles by nearest rank, and the maximum.
@@ -55,79 +54,16 @@ impl Figures {
     }
 }
 
-/// Returns a Markdown table with a row for each figure, and a column for each contender.
-pub fn table(columns: &[(String, Vec<Figures>)]) -> String {
-    let names: Vec<_> = columns.iter().map(|(name, _)| name.as_str()).collect();
-    let mut text = format!(
-        "| | {} |\n|---|{}\n",
-        names.join(" | "),
-        "---|".repeat(names.len())
-    );
-
-    let first = columns.first().and_then(|(_, runs)| runs.first());
-    for (name, _) in first.iter().flat_map(|run| &run.0) {
-        let cells: Vec<_> = columns.iter().map(|(_, runs)| cell(name, runs)).collect();
-        text += &format!("| {name} | {} |\n", cells.join(" | "));
-    }
-    text
-}
-
-/// Returns the values of one figure in ascending order.
-fn sorted(name: &str, runs: &[Figures]) -> Vec<f64> {
-    let figures = runs
-        .iter()
-        .flat_map(|run| &run.0)
-        .filter(|(other, _)| other == name);
-    let mut values: Vec<f64> = figures.map(|(_, value)| *value).collect();
-    values.sort_unstable_by(f64::total_cmp);
-    values
-}
-
-/// Formats the median of a figure, with its range if there are several runs.
-fn cell(name: &str, runs: &[Figures]) -> String {
-    let values = sorted(name, runs);
-    let [low, median, high] = [0, 50, 100].map(|percent| percentile(&values, percent));
-    let digits = match median {
-        ..1.0 => 3,
-        1.0..10.0 => 2,
-        10.0..100.0 => 1,
-        _ => 0,
-    };
-
-    match values.len() {
-        0 => String::new(),
-        1 => format!("{median:.digits$}"),
-        _ => format!("{median:.digits$} ({low:.digits$} to {high:.digits$})"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each run has the latencies 1 to 1,000 ms times a factor, so its p99.9 is 999 times that
-    /// factor.
     #[test]
-    fn table_has_median_and_range_of_each_percentile() {
-        let run = |factor: u64| {
-            let mut figures = Figures::default();
-            figures.add_latencies(
-                (1..=1000)
-                    .rev()
-                    .map(|ms| Duration::from_millis(ms * factor))
-                    .collect(),
-            );
-            figures
-        };
+    fn percentiles_of_latencies_have_the_nearest_rank() {
+        let mut figures = Figures::default();
 
-        let text = table(&[
-            ("a".to_owned(), [9, 1, 2].map(run).into()),
-            ("b".to_owned(), vec![run(1)]),
-        ]);
+        figures.add_latencies((1..=1000).rev().map(Duration::from_millis).collect());
 
-        assert!(
-            text.contains("| p99.9, ms | 1998 (999 to 8991) | 999 |\n"),
-            "{text}"
-        );
+        assert_eq!(figures.0[2], ("p99.9, ms".to_owned(), 999.0));
     }
 }
