@@ -15,7 +15,7 @@ pub(crate) fn log_once(database: &Path) {
         if has_fast_crc(database) == Some(false) {
             log::warn!(
                 "the linked RocksDB computes checksums without the CPU's CRC instructions, which slows \
-                 every append; see \"Sizing and tuning\" in the guide of raft-rocks"
+                 every append; see \"Installation\" in the guide of raft-rocks"
             );
         }
 
