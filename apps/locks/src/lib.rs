@@ -1,5 +1,5 @@
 //! A service of locks, counters and watches on `raft-rocks-grpc`. The guide's chapter "Recipes for
-//! a service" consists of excerpts of it.
+//! a service" explains its patterns.
 //!
 //! Read `locks.proto` first, and then the modules in this order:
 //!

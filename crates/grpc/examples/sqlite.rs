@@ -1,5 +1,5 @@
 //! A replicated SQLite with users and their notes. The chapter "Data in another database" of the
-//! book walks through this file.
+//! book has the rules that it follows.
 //!
 //! Run it in three terminals, and type `init` in one of them:
 //!

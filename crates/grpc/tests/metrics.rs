@@ -219,18 +219,17 @@ async fn alerts_dashboard_and_reference_agree_with_the_exported_metrics() {
 }
 
 #[test]
-fn each_alert_links_to_a_row_of_the_runbook() {
+fn each_alert_links_to_a_heading_of_the_runbook() {
     const RUNBOOK: &str = include_str!("../../../docs/cluster/runbook.md");
+    let headings = RUNBOOK.lines().filter_map(|line| line.strip_prefix("### "));
+    let anchors = Vec::from_iter(headings.map(|text| text.to_lowercase().replace(' ', "-")));
 
     for alert in ALERTS.split("- alert: ").skip(1) {
         let (_, rest) = alert
             .split_once("runbook: docs/cluster/runbook.md#")
             .unwrap();
         let anchor = rest.lines().next().unwrap();
-        assert!(
-            RUNBOOK.contains(&format!("| <a id=\"{anchor}\">")),
-            "{anchor}"
-        );
+        assert!(anchors.contains(&anchor.to_owned()), "{anchor}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Compares `docs/cluster/node-errors.md` with a table made of one example of each error.
+//! Compares one example of each error with `errors.txt`, and its kind and class with the book.
 //!
 //! `UPDATE_EXPECT=1 cargo test --package raft-rocks-node --lib error::` updates the file.
 
@@ -10,20 +10,7 @@ use expect_test::expect_file;
 
 use super::{Error, Reason};
 
-const HEAD: &str = "# Errors of DurableNode
-
-This table lists all errors of `DurableNode` with an example of each text. Code decides on `Error::kind`; the texts may
-change. The first row stands for the [errors of the store](../store/errors.md), which `Error::store_error` returns. The
-column *written* says what the failed call has left on the disk. The classes are:
-
-- *retry*: the same call can succeed later (`Error::is_retryable`).
-- *refused*: the call is wrong, or does not find what it needs in the store. Repeating it does not help.
-- *fatal*: the node has stopped, or cannot start (`Error::is_fatal`).
-- *divergence*: the error is fatal, and the store contradicts its cluster (`Error::is_divergence`).
-
-| kind | class | written | text |
-|---|---|---|---|
-";
+const PAGE: &str = include_str!("../../../../docs/cluster/transport.md");
 
 const NOTHING: &str = "nothing";
 
@@ -79,7 +66,7 @@ fn class_of(error: &Error) -> &'static str {
 
 #[test]
 fn error_table_matches_the_errors() {
-    let mut table = HEAD.to_owned();
+    let mut texts = String::new();
     let mut covered_variants = Vec::new();
 
     for (reason, written) in examples() {
@@ -90,7 +77,9 @@ fn error_table_matches_the_errors() {
 
         let kind = error.kind();
         let class = class_of(&error);
-        writeln!(table, "| `{kind:?}` | {class} | {written} | {error} |").unwrap();
+        let row = format!("| `{kind:?}` | {class} |");
+        assert!(PAGE.contains(&row), "the table of the errors lacks {row}");
+        writeln!(texts, "{kind:?} ({class}; written: {written}): {error}").unwrap();
     }
 
     // Each variant has one `#[error(..)]` attribute.
@@ -98,7 +87,7 @@ fn error_table_matches_the_errors() {
     let variants = include_str!("../error.rs").matches("#[error(").count();
     assert_eq!(covered_variants.len(), variants, "a variant has no example");
 
-    expect_file!["../../../../docs/cluster/node-errors.md"].assert_eq(&table);
+    expect_file!["errors.txt"].assert_eq(&texts);
 }
 
 /// A text is one line in lower case, and has no full stop.

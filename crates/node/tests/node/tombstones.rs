@@ -1,4 +1,6 @@
 //! The costs and results of scans and deleted ranges in the families of a `RowMachine`.
+//!
+//! `RAFT_ROCKS_ROW_COMMANDS` is the number of the random commands.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

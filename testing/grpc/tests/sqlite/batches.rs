@@ -136,7 +136,7 @@ fn medians(runs: &[(f64, f64)]) -> (f64, f64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a benchmark; see docs/cluster/external-data.md"]
+#[ignore = "a benchmark; run it with --release and --nocapture"]
 async fn compare_batches_with_single_commands() {
     slow_syncs::delay_by(SYNC_TIME);
 
