@@ -503,7 +503,7 @@ impl<M: StateMachine> DurableNode<M> {
             last_index: raft.raft_log.last_index(),
             commit_index: raft.raft_log.committed,
             applied_index: self.state.index(),
-            snapshot_index: self.state.snapshot_index(),
+            snapshot_index: self.state.snapshots.stored_index(),
             write_wait_ticks: self.writes.oldest_unsynced_ticks(),
             is_disk_full: self.space.free() < SpaceFor::Proposals,
             is_state_too_large: self.state.restore_size.is_exceeded,

@@ -3,6 +3,7 @@
 //! [`super::state`] decides when to create a snapshot. The machine writes its state to a staged
 //! file, which the node then stores. A leader sends it to each member that lacks compacted entries.
 //!
+//! - [`producer`] begins a snapshot of the node's own state, and stores it.
 //! - [`streams`] connects a machine to the snapshot that it writes or restores.
 //! - [`job`] writes a frozen state on another thread.
 //! - [`demand`] notes who needs a new snapshot.
@@ -27,6 +28,7 @@
 pub(crate) mod backup;
 pub(crate) mod demand;
 pub(crate) mod job;
+pub(crate) mod producer;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 pub(crate) mod streams;

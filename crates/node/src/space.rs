@@ -4,6 +4,7 @@
 //! the node refuses it before raft-rs has accepted it, and deletes more of its log so that a retry
 //! can succeed. These modules make the decisions, and [`super::state`] does the compactions.
 //!
+//! - [`policy`] decides when to compact the log, and how far.
 //! - [`retention`] decides how long the log may grow while there is enough space.
 //! - [`admission`] checks that a write fits, and measures the space that the node reports.
 //! - [`reclaim`] decides how much of the log to delete after a refused write.
@@ -13,6 +14,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod backoff;
+pub(crate) mod policy;
 pub(crate) mod reclaim;
 pub(crate) mod restore_size;
 pub(crate) mod retention;

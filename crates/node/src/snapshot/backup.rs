@@ -85,6 +85,9 @@ pub(crate) struct Holds(Vec<Weak<Hold>>);
 
 impl Holds {
     pub(crate) fn begin(&mut self, storage: &RaftMachineStorage, is_external: bool) -> Backup {
+        // Forget the backups that were dropped.
+        self.0.retain(|hold| hold.strong_count() > 0);
+
         let hold = is_external.then(Arc::<Hold>::default);
         self.0.extend(hold.as_ref().map(Arc::downgrade));
 
@@ -94,10 +97,9 @@ impl Holds {
         }
     }
 
-    /// Forgets the backups that were dropped, and returns whether one remains.
-    pub(crate) fn exist(&mut self) -> bool {
-        self.0.retain(|hold| hold.strong_count() > 0);
-        !self.0.is_empty()
+    /// Returns whether a backup is neither dropped nor given up.
+    pub(crate) fn exist(&self) -> bool {
+        self.0.iter().any(|hold| hold.strong_count() > 0)
     }
 
     /// Makes the present backups fail.

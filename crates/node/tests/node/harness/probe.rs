@@ -12,10 +12,17 @@ use super::history::History;
 use crate::common::{logging, sync_marker_file, wal_files_in};
 
 /// The modules whose log lines are stop points, each with its file.
-const STOP_MODULES: [(&str, &str); 4] = [
+const STOP_MODULES: [(&str, &str); 5] = [
     ("raft_rocks_node::membership", "src/membership.rs"),
     ("raft_rocks_node::ready", "src/ready.rs"),
-    ("raft_rocks_node::state", "src/state.rs"),
+    (
+        "raft_rocks_node::snapshot::producer",
+        "src/snapshot/producer.rs",
+    ),
+    (
+        "raft_rocks_node::state::compaction",
+        "src/state/compaction.rs",
+    ),
     (IMPORT_MODULE, "../../src/storage/owned_families/import.rs"),
 ];
 
