@@ -1,0 +1,50 @@
+//! The choice of the followers that get entries before a Ready.
+
+use raft::{Raft, Storage};
+
+use super::Followers;
+
+impl Followers {
+    /// Lets raft-rs send each follower its waiting entries, as far as the window allows.
+    pub(crate) fn replicate<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.by_id.is_empty() {
+            return;
+        }
+
+        let last_index = raft.raft_log.last_index();
+        if self.replicated_index != last_index {
+            self.replicated_index = last_index;
+            self.ticks_without_new_entries = 0;
+        }
+
+        for (id, follower) in &mut self.by_id {
+            if !self.overload.withholds_entries(*id) {
+                follower.send(raft, self.window, self.replicated_index);
+            }
+        }
+    }
+
+    /// Continues to send to the followers that were not sent all entries in the last
+    /// [`replicate`](Self::replicate), or that await a new commit index. The other followers get
+    /// newer entries only in the next one.
+    pub(crate) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        for (id, follower) in &mut self.by_id {
+            if self.overload.withholds_entries(*id) {
+                continue;
+            }
+
+            let progress = raft.prs().get(*id);
+            let lags = progress.is_some_and(|progress| progress.next_idx <= self.replicated_index);
+            if lags || follower.flow.has_awaited_commit(raft) {
+                follower.send(raft, self.window, self.replicated_index);
+            }
+        }
+    }
+
+    /// Notes that a follower has forwarded the command at `index`, and waits for its commit.
+    pub(crate) fn await_commit(&mut self, id: u64, index: u64) {
+        if let Some(follower) = self.by_id.get_mut(&id) {
+            follower.flow.awaited_index = index;
+        }
+    }
+}
