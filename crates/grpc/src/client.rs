@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::backup::receiver::{BackupProgress, Receiver};
-use crate::calls::request::NewMember;
+use crate::calls::invitation::NewMember;
 use crate::error::{Error, ErrorKind, Result, is_from_node, is_tls_failure};
 use crate::generated::admin::admin_client::AdminClient as Stub;
 use crate::generated::admin::backup_part::Kind;

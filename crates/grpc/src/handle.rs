@@ -12,9 +12,9 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::calls::attempt::Call;
+use crate::calls::invitation::NewMember;
 use crate::calls::joining::confirm_move;
 use crate::calls::readiness::check_ready;
-use crate::calls::request::NewMember;
 use crate::calls::stop_check::check_ok_to_stop;
 #[cfg(doc)]
 use crate::error::ErrorKind;
