@@ -124,6 +124,7 @@ impl MemberTable {
                     table.set_desired_role(replica.id, DesiredRole::Voter);
                 }
             }
+
             // A retry of a completed removal succeeds.
             EditKind::Remove(number) if self.retired_numbers.contains(&number) => {}
             EditKind::Remove(number) if self.readmitted_numbers.contains(&number) => {
@@ -136,11 +137,13 @@ impl MemberTable {
                     table.remove(replica.id);
                 }
             }
+
             EditKind::Readmit(number) if self.retired_numbers.contains(&number) => {
                 table.retired_numbers.retain(|other| *other != number);
                 table.readmitted_numbers.push(number);
             }
             EditKind::Readmit(_) => {}
+
             EditKind::Leave(_) => table.remove(sender.id),
             EditKind::Publish(metadata) => table.publish(sender, metadata)?,
         }

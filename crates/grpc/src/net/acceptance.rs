@@ -53,7 +53,8 @@ impl Acceptance {
 
     fn verify(&self, time: SystemTime) -> Result<(), rustls::Error> {
         let time = UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or_default());
-        let (leaf, intermediates) = (&self.leaf, &self.intermediates);
+        let leaf = &self.leaf;
+        let intermediates = &self.intermediates;
 
         self.client_verifier
             .verify_client_cert(leaf, intermediates, time)?;

@@ -19,12 +19,16 @@ async fn invalid_options_are_refused_before_the_directory_is_created() {
     let tls = |party| cluster.tls(party).unwrap();
     let valid = || Options::new("127.0.0.1:0");
 
-    for (options, reason) in [
+    let malformed_addresses = [
         (Options::new(""), "HOST:PORT"),
         (Options::new("localhost"), "HOST:PORT"),
         (Options::new("a\n\u{1b}b:1"), r"a\n\u001bb:1"),
         (Options::new("http://localhost:1"), "HOST:PORT"),
         (Options::new("localhost:65536"), "HOST:PORT"),
+        (valid().seeds(["localhost:1,localhost:2"]), "HOST:PORT"),
+    ];
+
+    let unusable_addresses = [
         (Options::new("0.0.0.0:1").insecure(), "listen_on"),
         (Options::new("[::]:1").insecure(), "listen_on"),
         (Options::new(REMOTE), "beyond loopback"),
@@ -34,14 +38,19 @@ async fn invalid_options_are_refused_before_the_directory_is_created() {
         ),
         (valid().listen_on("0.0.0.0:0"), "beyond loopback"),
         (valid().seeds([REMOTE]), "beyond loopback"),
-        (valid().seeds(["localhost:1,localhost:2"]), "HOST:PORT"),
         (valid().without_listener(), "no other node can connect"),
+    ];
+
+    let identities = [
         (valid().number(0), "start at 1"),
         (valid().tls(tls(Party::Client)), "belongs to a client"),
         (
             valid().number(1).tls(tls(Party::Node(2))),
             "belongs to node 2",
         ),
+    ];
+
+    let limits = [
         (valid().tick(Duration::ZERO), "1 ms to 1 min"),
         (valid().tick(Duration::MAX), "1 ms to 1 min"),
         (valid().metadata([0; 1025]), "at most 1024"),
@@ -53,7 +62,14 @@ async fn invalid_options_are_refused_before_the_directory_is_created() {
             valid().node_config(|config| config.raft.election_tick = 0),
             "election tick",
         ),
-    ] {
+    ];
+
+    let cases = malformed_addresses
+        .into_iter()
+        .chain(unusable_addresses)
+        .chain(identities)
+        .chain(limits);
+    for (options, reason) in cases {
         let start = Node::start(cluster.dir(1), Counter, options).await;
         assert_fails(start, ErrorKind::InvalidInput, reason);
         assert!(!cluster.dir(1).exists());

@@ -55,7 +55,8 @@ impl Pauses {
 
         times.sort_unstable();
         let pauses = Pauses { times, split_votes };
-        let (mean, longest) = (pauses.mean(), pauses.longest());
+        let mean = pauses.mean();
+        let longest = pauses.longest();
         println!("{runs} runs: mean {mean:.1?}, longest {longest:.1?}, {split_votes} split votes");
         pauses
     }

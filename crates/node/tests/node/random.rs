@@ -326,18 +326,11 @@ impl Run {
         self.report_leaders();
 
         match self.rng.u32(..200) {
-            0..70 => {
-                let name = self.rng.u8(b'a'..b'd');
-                self.propose_anywhere(&[vec![name]]);
-            }
+            0..70 => self.propose_short(),
             70..74 => self.propose_anywhere(&[vec![b'x'; self.long_len]]),
             74..104 => self.change_members(),
             104..124 => self.any_member().stops_after = Some(self.rng.u32(..30)),
-            124..128 => {
-                let ids = self.ids().into_iter();
-                self.cluster.network().cut_off = ids.filter(|_| self.rng.u8(..3) == 0).collect();
-                self.cluster.shared.count("partitions");
-            }
+            124..128 => self.partition(),
             128..144 if self.isolation_ticks == 0 => self.cluster.cut_off(&[]),
             144..146 => self.any_member().fill_disk(),
             146 => self.any_member().crash(),
@@ -354,16 +347,30 @@ impl Run {
             175..183 if self.isolation_ticks == 0 && self.configuration().voters.len() >= 3 => {
                 self.isolate_leader()
             }
-            183..189 => {
-                let voters = self.configuration().voters;
-                let to = self.rng.choice(voters).unwrap();
-                if let Some(leader) = self.any_leader() {
-                    leader.input(|node| node.hand_over_to(to));
-                }
-            }
+            183..189 => self.hand_over_to_voter(),
             189..195 => self.any_member().sync_time = TICK * self.rng.choice([0, 0, 1, 3]).unwrap(),
             195..200 if self.isolation_ticks == 0 => self.isolate_proposer(),
             _ => {}
+        }
+    }
+
+    fn propose_short(&mut self) {
+        let name = self.rng.u8(b'a'..b'd');
+        self.propose_anywhere(&[vec![name]]);
+    }
+
+    /// Cuts off about a third of the nodes.
+    fn partition(&mut self) {
+        let ids = self.ids().into_iter();
+        self.cluster.network().cut_off = ids.filter(|_| self.rng.u8(..3) == 0).collect();
+        self.cluster.shared.count("partitions");
+    }
+
+    fn hand_over_to_voter(&mut self) {
+        let voters = self.configuration().voters;
+        let to = self.rng.choice(voters).unwrap();
+        if let Some(leader) = self.any_leader() {
+            leader.input(|node| node.hand_over_to(to));
         }
     }
 

@@ -112,6 +112,7 @@ impl Cluster {
                 let node = DurableNode::restart(self.storage(id)?, config(id), Text::default())?;
                 self.start(id, node)?;
             }
+
             Step::Campaign(id) => self.node(id).campaign(),
             Step::Propose(id, ref command) => {
                 let request = self.node(id).propose(command.as_str())?;
@@ -131,6 +132,7 @@ impl Cluster {
             }
             Step::ReportDead(id, other) => self.node(id).report_dead(other),
             Step::Compact(id) => self.node(id).compact_all()?,
+
             Step::Tick(id, ticks) => {
                 for _ in 0..ticks {
                     self.node(id).tick();

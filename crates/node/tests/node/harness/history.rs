@@ -343,6 +343,7 @@ impl History {
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
             (Read { .. }, Outcome::Dropped) => (true, "dropped reads"),
+
             (Proposal { index, term }, Outcome::Applied(output)) => {
                 let entry = &self.entries[index];
                 let count = self.counters_at(*index)[str::from_utf8(&entry.data).unwrap()];
@@ -362,6 +363,7 @@ impl History {
                 };
                 (is_replaced, "dropped proposals")
             }
+
             (Forwarded { command, tag }, _) => {
                 self.judge_forwarded(command, tag.as_ref().unwrap(), outcome, applied)
             }

@@ -213,6 +213,7 @@ impl Running {
                     }
                     send(envelope);
                 };
+
                 let mut commands = 0;
                 let should_pause = || {
                     commands += 1;
