@@ -84,7 +84,7 @@ impl<M: StateMachine> DurableNode<M> {
         let verdict = self.disputes.judge(raft, &snapshot.message, None);
         if self
             .membership
-            .check_history(raft, &mut self.followers, &snapshot.message, verdict)?
+            .enforce_verdict(raft, &mut self.followers, &snapshot.message, verdict)?
         {
             self.step_raft(snapshot.message, snapshot.membership_data, report);
         }
@@ -93,7 +93,7 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
     ///
-    /// Fails as `Membership::check_history`, or if the check of the disk space fails for another
+    /// Fails as `Membership::enforce_verdict`, or if the check of the disk space fails for another
     /// reason than a full disk.
     fn receive_message(
         &mut self,
@@ -111,7 +111,7 @@ impl<M: StateMachine> DurableNode<M> {
         let verdict = self.disputes.judge(raft, &message, attachment.leader);
         if !self
             .membership
-            .check_history(raft, &mut self.followers, &message, verdict)?
+            .enforce_verdict(raft, &mut self.followers, &message, verdict)?
         {
             return Ok(());
         }

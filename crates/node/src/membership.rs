@@ -34,7 +34,7 @@ use crate::calls::requests::{Outcome, RequestId, Requests};
 use crate::error::{Error, Result};
 use crate::guards;
 use crate::options::{NodeConfig, check_entry_size};
-use crate::random::random_id;
+use crate::random::random_number;
 use crate::ready::backlog::Readiness;
 use crate::replication::disputes::Verdict;
 use crate::replication::followers::Followers;
@@ -60,11 +60,10 @@ impl Membership {
         raft_config: &Config,
         identity: Identity,
     ) -> Result<Self> {
-        let random_number = u128::from_be_bytes(random_id()?) as u64;
         let term = storage.hard_state().term;
         Ok(Membership {
             data: MembershipRecord::load(storage, config.membership_data_bytes_max())?,
-            election: Election::new(raft_config, &identity, term, random_number),
+            election: Election::new(raft_config, &identity, term, random_number()?),
             identity,
             departure: Departure::default(),
             roll_call: None,
@@ -135,11 +134,11 @@ impl Membership {
         Ok(requests.add_held_change())
     }
 
-    /// Returns whether raft-rs may get a message, given the `verdict` on its sender's history.
+    /// Acts on the `verdict` on a sender's history, and returns whether raft-rs may get `message`.
     ///
     /// Fails if the message proves that this node has lost acknowledged entries, or that a working
     /// majority has another history. The store records either, and refuses each restart.
-    pub(crate) fn check_history(
+    pub(crate) fn enforce_verdict(
         &mut self,
         raft: &mut Raft<RaftMachineStorage>,
         followers: &mut Followers,

@@ -8,3 +8,8 @@ pub(crate) fn random_id() -> Result<[u8; 16]> {
     getrandom::getrandom(&mut id).map_err(|error| Error::io("read random bytes", error.into()))?;
     Ok(id)
 }
+
+/// Returns a random number from the operating system.
+pub(crate) fn random_number() -> Result<u64> {
+    Ok(u128::from_be_bytes(random_id()?) as u64)
+}

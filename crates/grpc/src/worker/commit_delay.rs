@@ -31,15 +31,16 @@ struct HeldAppend {
 pub(super) struct CommitDelay {
     /// The newest append without entries for each receiver.
     held: BTreeMap<u64, HeldAppend>,
-    /// The time of the last forward of each member, while that exempts it.
+    /// The time of the last forward of each member, which exempts it for a while.
     forwards: BTreeMap<u64, Instant>,
     /// The term of the last append, and the time of its first one.
     term: Option<(u64, Instant)>,
 }
 
 impl CommitDelay {
-    /// Exempts a member that has just forwarded a command.
+    /// Exempts a member that has just forwarded a command, and forgets the expired exemptions.
     pub(super) fn record_forward(&mut self, member: u64, now: Instant) {
+        self.forwards.retain(|_, time| now - *time < EXEMPTION);
         self.forwards.insert(member, now);
     }
 
@@ -54,7 +55,8 @@ impl CommitDelay {
 
         let receiver = message.to;
         let replaced = self.held.remove(&receiver);
-        let is_exempt = self.is_new_term(message.term, now) || self.has_forwarded(receiver, now);
+        let is_new_term = now - self.record_term(message.term, now) < EXEMPTION;
+        let is_exempt = is_new_term || self.has_forwarded(receiver, now);
         if is_exempt || !message.entries.is_empty() {
             return Some(envelope);
         }
@@ -64,15 +66,16 @@ impl CommitDelay {
         None
     }
 
-    fn is_new_term(&mut self, term: u64, now: Instant) -> bool {
+    /// Records an append in `term`, and returns the time of the first one.
+    fn record_term(&mut self, term: u64, now: Instant) -> Instant {
         self.term.take_if(|(known, _)| *known != term);
         let (_, start) = self.term.get_or_insert((term, now));
-        now - *start < EXEMPTION
+        *start
     }
 
-    fn has_forwarded(&mut self, member: u64, now: Instant) -> bool {
-        self.forwards.retain(|_, time| now - *time < EXEMPTION);
-        self.forwards.contains_key(&member)
+    fn has_forwarded(&self, member: u64, now: Instant) -> bool {
+        let forwarded = self.forwards.get(&member);
+        forwarded.is_some_and(|time| now - *time < EXEMPTION)
     }
 
     /// Returns the time at which the next held append has to leave.

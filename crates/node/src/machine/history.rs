@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::machine::{DataLocation, StateMachine};
-use crate::random::random_id;
+use crate::random::random_number;
 
 /// The name of the metadata record. It is not a part of the identity, which a forced cluster
 /// replaces, and from which older builds would drop it.
@@ -55,8 +55,9 @@ impl History {
 
         // A new group can begin with the former data of another one, and must not inherit its id.
         let has_log = storage.log_range().end > 1;
-        let Some(found) = machine.history_id().filter(|_| has_log) else {
-            return Ok(history);
+        let found = match machine.history_id() {
+            Some(found) if has_log => found,
+            _ => return Ok(history),
         };
 
         match history.id() {
@@ -110,7 +111,7 @@ impl History {
             return Ok(batch);
         }
 
-        let id = draw()?;
+        let id = random_number()?;
         self.ids = BTreeSet::from([id]);
         Ok(batch.put_metadata(RECORD, id.to_be_bytes()))
     }
@@ -120,7 +121,7 @@ impl History {
         if !self.is_used || self.id().is_some() {
             return Ok(());
         }
-        self.learn(storage, draw()?)
+        self.learn(storage, random_number()?)
     }
 
     /// Adds an id of this group. On a full disk it stays unknown, and a later call tries again.
@@ -138,10 +139,6 @@ impl History {
         }
         Ok(())
     }
-}
-
-fn draw() -> Result<u64> {
-    Ok(u128::from_be_bytes(random_id()?) as u64)
 }
 
 fn read_ids(storage: &RaftMachineStorage) -> Result<BTreeSet<u64>> {

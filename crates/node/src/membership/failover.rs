@@ -126,12 +126,8 @@ impl Failover {
         !self.is_decided(raft) && self.ticks < raft.election_timeout()
     }
 
-    /// Returns what this node has to do now, by the rules 1 to 3.
-    pub(super) fn next_step<S: Storage>(
-        &mut self,
-        raft: &mut Raft<S>,
-        readiness: Readiness,
-    ) -> Step {
+    /// Uses or gives up the turn of this node by the rules 1 to 3, and returns what it has to do.
+    pub(super) fn advance<S: Storage>(&mut self, raft: &mut Raft<S>, readiness: Readiness) -> Step {
         // The other voters may still make this one win. But one of them may be down, so wait only
         // until the next tick, and not at all if a turn has passed unused.
         let is_due = self.ticks >= self.turn_tick;
@@ -140,7 +136,10 @@ impl Failover {
             && (has_waited || !self.can_win(raft))
         {
             self.give_way(raft);
-            return Step::Pass(self.turn_to(raft, refuser.id, true));
+            return Step::Pass(Turn {
+                is_for_longer_log: true,
+                ..self.turn_to(raft, refuser.id)
+            });
         }
         if !is_due {
             return Step::Wait;
@@ -178,14 +177,14 @@ impl Failover {
         };
 
         self.give_way(raft);
-        Step::Pass(self.turn_to(raft, next, false))
+        Step::Pass(self.turn_to(raft, next))
     }
 
-    fn turn_to<S: Storage>(&self, raft: &Raft<S>, to: u64, is_for_longer_log: bool) -> Turn {
+    fn turn_to<S: Storage>(&self, raft: &Raft<S>, to: u64) -> Turn {
         Turn {
             route: Route::new(raft, to),
             lost_leader: self.lost_leader,
-            is_for_longer_log,
+            is_for_longer_log: false,
         }
     }
 

@@ -61,7 +61,8 @@ impl<M: StateMachine> Application<'_, M> {
 
             if is_conf_change(last) {
                 let departure = &mut self.membership.departure;
-                if departure.delays(&mut self.raw.raft, self.followers, last) {
+                let wait = departure.wait_or_hand_over(&mut self.raw.raft, self.followers, last);
+                if wait.is_break() {
                     break;
                 }
                 self.apply_change(last)?;
