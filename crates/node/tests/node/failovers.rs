@@ -426,6 +426,40 @@ fn late_messages_of_elections_depose_no_leader_that_a_majority_hears() {
     assert_eq!(timeline.status(leader).term, term);
 }
 
+/// The first pre-vote after the leader's death is held up. It arrives without the number of its
+/// campaign, and then with it.
+#[test]
+fn pre_vote_counts_only_with_number_of_its_campaign() {
+    let mut timeline = Timeline::new(3, NEARBY, NO_SYNC_TIME);
+    let leader = timeline.leader().unwrap();
+    let term = timeline.status(leader).term;
+
+    let held = Rc::new(RefCell::new(Vec::new()));
+    let responses = Rc::clone(&held);
+    timeline.fault = Some(Box::new(move |envelope: &Envelope| {
+        if envelope.kind() != Some(MsgRequestPreVoteResponse) {
+            return vec![Duration::ZERO];
+        }
+        responses.borrow_mut().push(envelope.clone());
+        Vec::new()
+    }));
+
+    timeline.rest();
+    timeline.kill(leader);
+    timeline.run_for(NO_TICK);
+    let pre_vote = held.borrow()[0].clone();
+    let candidate = pre_vote.to();
+
+    let unnumbered = pre_vote.altered(|wire| wire.message.context.clear());
+    timeline.deliver(unnumbered.unwrap());
+    timeline.run_for(NO_TICK);
+    assert_eq!(timeline.status(candidate).term, term);
+
+    timeline.deliver(pre_vote);
+    timeline.run_for(NO_TICK);
+    assert_eq!(timeline.status(candidate).term, term + 1);
+}
+
 const SLOW_APPLY_TIME: Duration = Duration::from_millis(20);
 
 /// Returns three voters after 30 s of full load on the two fast ones. The machine of `slow` takes
