@@ -1,6 +1,6 @@
-//! The steps with which a loop applies a committed configuration change.
+//! The steps with which a loop applies a committed configuration change, and checks members.
 
-use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType};
+use raft::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use super::RaftMachineStorage;
@@ -8,6 +8,7 @@ use super::RaftMachineStorage;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
+use crate::log::batch::members;
 use crate::log::member_history::ObservedChange;
 
 /// Applies the configuration change in a committed `entry`, and returns the members after it.
@@ -18,7 +19,7 @@ use crate::log::member_history::ObservedChange;
 /// refuse any other members, for each index up to the next change. If you have recorded the index
 /// before this call, it corrects the stored members.
 ///
-/// The call decodes both kinds of changes, and adds three steps to `RawNode::apply_conf_change`:
+/// The call [decodes](decode_conf_change) the change, and adds three steps to `RawNode::apply_conf_change`:
 /// - It syncs the commit of the entry. A restarted node could otherwise wait for removed voters.
 /// - It skips a change that raft-rs refuses, such as the removal of the last voter, and logs a
 ///   warning. Every node refuses the same changes, and the members stay as they were.
@@ -31,25 +32,11 @@ pub fn apply_conf_change(
     node: &mut RawNode<RaftMachineStorage>,
     entry: &Entry,
 ) -> Result<ConfState> {
-    let before = members_of(node);
-    let outcome = match entry.get_entry_type() {
-        EntryType::EntryConfChange => {
-            let change: ConfChange = decode(entry)?;
-            sync_commit(node.store(), entry)?;
-            node.apply_conf_change(&change)
-        }
-        EntryType::EntryConfChangeV2 => {
-            let change: ConfChangeV2 = decode(entry)?;
-            sync_commit(node.store(), entry)?;
-            node.apply_conf_change(&change)
-        }
-        EntryType::EntryNormal => {
-            let reason = format!("entry {} is a command; check its type first", entry.index);
-            return Err(Error::invalid("entry", reason));
-        }
-    };
+    let change = decode_conf_change(entry)?;
+    sync_commit(node.store(), entry)?;
 
-    if let Err(error) = outcome {
+    let before = members_of(node);
+    if let Err(error) = node.apply_conf_change(&change) {
         log::warn!(
             "group {}: the configuration change at index {} has no effect: {error}",
             node.store().group_id(),
@@ -69,6 +56,44 @@ pub fn apply_conf_change(
         after: (&after).into(),
     })?;
     Ok(after)
+}
+
+/// Returns the configuration change in `entry`. A `ConfChange` is converted, and keeps its context.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`]: `entry` is a command, or cannot be decoded.
+pub fn decode_conf_change(entry: &Entry) -> Result<ConfChangeV2> {
+    match entry.get_entry_type() {
+        EntryType::EntryConfChangeV2 => decode(entry),
+        EntryType::EntryConfChange => decode(entry).map(into_v2),
+        EntryType::EntryNormal => {
+            let reason = format!("entry {} is a command; check its type first", entry.index);
+            Err(Error::invalid("entry", reason))
+        }
+    }
+}
+
+/// Refuses members with which raft-rs could not start, or could elect no leader.
+///
+/// The store makes this check before it stores members. Make it before you pass a received snapshot
+/// to raft-rs, which panics at invalid members.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`]: there is no voter, an id is 0 or repeated, or the parts of a joint
+/// configuration contradict each other.
+pub fn check_members(conf_state: &ConfState) -> Result<()> {
+    members::check_members(&conf_state.into())
+}
+
+fn into_v2(old: ConfChange) -> ConfChangeV2 {
+    let mut single = ConfChangeSingle::default();
+    single.change_type = old.change_type;
+    single.node_id = old.node_id;
+
+    let mut change = ConfChangeV2::default();
+    change.changes.push(single);
+    change.context = old.context;
+    change
 }
 
 fn members_of(node: &RawNode<RaftMachineStorage>) -> ConfState {

@@ -1,10 +1,13 @@
 //! The steps that `apply_conf_change` adds to those of raft-rs.
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft::eraftpb::{ConfState, EntryType, Message, MessageType, SnapshotMetadata};
+use raft::eraftpb::{
+    ConfChange, ConfState, Entry, EntryType, Message, MessageType, SnapshotMetadata,
+};
 use raft::{StateRole, Storage};
 use raft_rocks::{
-    ErrorKind, RaftMachineStorage, StateIndex, StoreOptions, apply_conf_change, raft_config,
+    ErrorKind, RaftMachineStorage, RaftMessage, StateIndex, StoreOptions, apply_conf_change,
+    check_members, decode_conf_change, raft_config,
 };
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
@@ -287,4 +290,33 @@ fn members_that_were_recorded_too_early_are_corrected() {
     assert_eq!(storage.conf_state(), right);
     assert_eq!(*stored.get_metadata().get_conf_state(), right);
     assert!(stored.data == state);
+}
+
+#[test]
+fn change_of_the_older_format_is_decoded_with_its_context() {
+    let mut old = ConfChange::default();
+    old.set_change_type(AddLearnerNode);
+    old.node_id = 2;
+    old.context = b"address".to_vec().into();
+    let mut entry = Entry::default();
+    entry.set_entry_type(EntryType::EntryConfChange);
+    entry.data = old.to_bytes().unwrap().into();
+
+    let decoded = decode_conf_change(&entry).unwrap();
+
+    assert_eq!(decoded.changes.len(), 1);
+    assert_eq!(decoded.changes[0].get_change_type(), AddLearnerNode);
+    assert_eq!(decoded.changes[0].node_id, 2);
+    assert_eq!(decoded.context[..], *b"address");
+}
+
+#[test]
+fn check_of_members_refuses_missing_voter_and_invalid_ids() {
+    check_members(&conf_state(&[1, 2])).unwrap();
+
+    for voters in [&[][..], &[0], &[1, 1]] {
+        let error = check_members(&conf_state(voters)).unwrap_err();
+
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{voters:?}");
+    }
 }

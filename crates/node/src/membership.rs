@@ -210,6 +210,10 @@ impl Membership {
     /// node that has lost its vote steps down.
     ///
     /// Returns the new configuration, or `None` if the change is skipped.
+    ///
+    /// The store's [`apply_conf_change`](raft_rocks::apply_conf_change) cannot serve, because it
+    /// syncs the commit without the membership data, and fails at an undecodable change, which
+    /// would stop every node again after each restart.
     pub(crate) fn apply_change<T>(
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,

@@ -11,7 +11,6 @@ use raft_rocks::SnapshotReference;
 
 use super::content::{Attachment, Content, Forward, Offer, SnapshotId};
 use crate::error::{Error, Result};
-use crate::guards;
 
 /// The most data in a transfer: more than any disk has, but so little that no sum overflows.
 const TRANSFER_BYTES_MAX: u64 = 1 << 56;
@@ -118,7 +117,7 @@ fn has_valid_metadata(message: &Message) -> bool {
     let metadata = message.get_snapshot().get_metadata();
     (1..u64::MAX).contains(&metadata.index)
         && (1..=message.term).contains(&metadata.term)
-        && guards::are_valid_members(metadata.get_conf_state())
+        && raft_rocks::check_members(metadata.get_conf_state()).is_ok()
 }
 
 /// Returns whether the entries of an append can follow the entry at its `index` and `log_term`.

@@ -21,6 +21,10 @@
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
 //! snapshot follows a back-off, which doubles each time. The back-off ends early if the member
 //! becomes essential, or if the load ends.
+//!
+//! The store's [`CatchUps`](raft_rocks::CatchUps) has other rules: it sees only the progress in
+//! raft-rs, and has to guess the state of a transfer by limits that double, whereas a node sees
+//! each response and sends the snapshot itself.
 
 use std::ops::Range;
 
