@@ -27,15 +27,13 @@ pub(crate) fn generate(owns_database: bool) -> Result<Vec<u8>> {
 /// Decodes the record.
 ///
 /// # Errors
-/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is
-/// corrupt.
+/// [`Reason::UnsupportedFormat`]; [`Reason::Corruption`]: the record is corrupt.
 pub(crate) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|corruption| corruption.at(CorruptionKind::FormatRecord, "/format"))?;
 
     match format.version {
         STORE_VERSION => Ok(format),
-        ..STORE_VERSION => Err(Error(Reason::OutdatedFormat)),
         found => Err(Error(Reason::UnsupportedFormat {
             found,
             supported: STORE_VERSION,

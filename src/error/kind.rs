@@ -65,9 +65,9 @@ impl ErrorKind {
             | Reason::Poisoned { .. }
             | Reason::DiskFilled { .. } => ErrorKind::Failed,
 
-            Reason::UnsupportedFormat { .. }
-            | Reason::OutdatedFormat
-            | Reason::UnsupportedRocksDb { .. } => ErrorKind::Unsupported,
+            Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. } => {
+                ErrorKind::Unsupported
+            }
 
             Reason::Corruption { .. }
             | Reason::AcknowledgedWritesLost { .. }

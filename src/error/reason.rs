@@ -229,22 +229,17 @@ pub enum Reason {
         path: PathBuf,
     },
 
-    /// The store was written by a newer version of this crate. The open changed no file.
+    /// The store has an unknown format. Only newer versions of this crate write one. The open
+    /// changed no file.
     #[error(
         "unsupported store format: expected at most {supported}, found {found}; use a newer version of raft-rocks"
     )]
     UnsupportedFormat {
         /// The format on disk.
         found: u32,
-        /// The newest format this version reads.
+        /// The format that this version reads.
         supported: u32,
     },
-
-    /// The store has a format from before the first release. The open changed no data.
-    #[error(
-        "outdated store format: a build before the first release wrote this store; run that build, or replace the node"
-    )]
-    OutdatedFormat,
 
     /// A newer version of RocksDB has written to the database, and the checks of this version fail.
     /// This is no sign of corruption. The open changed no file.

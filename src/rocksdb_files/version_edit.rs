@@ -434,7 +434,7 @@ mod tests {
 
     /// A MANIFEST of RocksDB 11.8 with five families, the SST files 12 to 14, and writes up to
     /// sequence number 35.
-    const MANIFEST: &[u8] = include_bytes!("../../tests/fixtures/format-6/db/MANIFEST-000022");
+    const MANIFEST: &[u8] = include_bytes!("../../tests/fixtures/format-7/db/MANIFEST-000020");
 
     fn edit(bytes: Vec<u8>) -> Payload {
         Payload { bytes, end: 0 }
@@ -452,7 +452,7 @@ mod tests {
         assert!(state.live_ssts.keys().eq(&[12, 13, 14]));
         assert_eq!(
             state.database_id.unwrap(),
-            include_bytes!("../../tests/fixtures/format-6/db/IDENTITY")
+            include_bytes!("../../tests/fixtures/format-7/db/IDENTITY")
         );
 
         // The first five edits are only a part of the initial state.

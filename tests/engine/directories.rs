@@ -32,7 +32,7 @@ const ONLY_IN_WAL: bool = false;
 
 /// The contents of a file as blocks, each with the number of its consecutive repetitions. This
 /// keeps the store's reserve, a large file of zeros, small in memory.
-type Runs = Vec<(Vec<u8>, usize)>;
+pub type Runs = Vec<(Vec<u8>, usize)>;
 
 /// Reads a file. Returns no blocks for anything else.
 fn runs_of_blocks(path: &Path) -> Runs {
@@ -51,7 +51,7 @@ fn runs_of_blocks(path: &Path) -> Runs {
 }
 
 /// Returns the bytes and the time of the last change of everything in a directory.
-fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
+pub fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
     let mut found = BTreeMap::new();
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {

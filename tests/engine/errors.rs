@@ -49,7 +49,6 @@ fn examples() -> Vec<Error> {
         Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }),
         Error(Reason::BorrowedWritesLost { synced: 12, recovered: 8, restored_file: "data/db.raft-snapshots-raft/restored".into() }),
         Error(Reason::UnsupportedFormat { found: 8, supported: 7 }),
-        Error(Reason::OutdatedFormat),
         Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }),
         Error(Reason::InvalidArgument { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }),
         Error(Reason::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }),

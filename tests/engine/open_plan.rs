@@ -12,9 +12,9 @@ use raft_rocks_testkit::{SEGMENT_FAMILY, scratch, settle};
 
 use crate::common::{
     application_database, copy_store, database_dir, entries, restored, sync_marker_file, tables,
-    unsynced, wal_files_in,
+    tamper, unsynced, wal_files_in,
 };
-use crate::directories::refusal;
+use crate::directories::{fingerprint, refusal};
 
 fn change(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(file).unwrap();
@@ -301,56 +301,100 @@ fn store_opens_after_a_tool_of_an_older_rocksdb() {
     assert_eq!(store.group(1).unwrap().log_range(), 1..9);
 }
 
-fn assert_outdated(error: &Error) {
-    assert!(matches!(error.0, Reason::OutdatedFormat), "{error}");
+/// The formats before and after the one that this version reads.
+const UNKNOWN_FORMATS: [u32; 2] = [record::STORE_VERSION - 1, record::STORE_VERSION + 1];
+
+fn format_record(version: u32, owns_database: bool) -> Vec<u8> {
+    record::encode_format(&record::StoreFormat {
+        version,
+        store_id: vec![7; 16],
+        owns_database,
+    })
 }
 
-/// The fixture is a store of the outdated format 6. Opens, tools and a restore must all refuse it
-/// without changing a file. An open stops at the missing sync marker, and the tools name the cause.
-#[test]
-fn store_of_an_earlier_build_is_refused_unchanged() {
-    let dir = scratch().unwrap();
-    let copies = scratch().unwrap();
-    let dir = dir.path();
-    let copies = copies.path();
-    copy_store(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-6"),
-        dir,
+fn assert_unknown_format(error: &Error, version: u32) {
+    assert!(
+        matches!(error.0, Reason::UnsupportedFormat { found, .. } if found == version),
+        "{error}"
     );
+}
 
-    // Each store that was ever opened has this file, but the fixture lacks it.
-    fs::write(dir.join("lock"), "").unwrap();
+/// Creates a closed store whose format record has this version.
+fn make_store_of_format(dir: &Path, version: u32) {
+    let store = RaftStore::create(dir, unsynced()).unwrap();
+    store.group(1).unwrap().append(&entries(1..5, 1)).unwrap();
+    store.close().unwrap();
 
-    for error in [
-        refusal(dir, || RaftStore::open(dir, unsynced())),
-        refusal(dir, || RaftStore::create(dir, unsynced())),
-        refusal(dir, || RaftStore::restore(dir, copies.join("new"))),
-    ] {
-        let Reason::Corruption { kind, .. } = &error.0 else {
-            panic!("{error}");
-        };
-        assert_eq!(*kind, CorruptionKind::SyncMarkerMissing);
+    let owns_database = true;
+    let record = format_record(version, owns_database);
+    tamper(dir, |db| db.put(keys::FORMAT, record).unwrap());
+}
+
+/// Only RocksDB can read the format record, so an open that has passed the sync marker changes
+/// RocksDB's files before it finds the record. The second open shows that the record is the same.
+#[test]
+fn open_refuses_an_unknown_format_record_and_keeps_it() {
+    for version in UNKNOWN_FORMATS {
+        let dir = scratch().unwrap();
+        make_store_of_format(dir.path(), version);
+
+        for _ in ["first", "second"] {
+            let error = RaftStore::open(&dir, unsynced()).unwrap_err();
+            assert_unknown_format(&error, version);
+        }
     }
-    assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
+}
 
-    let copies = scratch().unwrap();
-    assert_outdated(&refusal(dir, || {
-        Locked::take(dir)?.view(None, copies.path())
-    }));
+/// The store has no file of the sync marker, as format 6 had none. Opens, tools and a restore must
+/// all refuse it without changing a file. An open stops at the missing file, and the tools name the
+/// cause, because a repair would not convert the store.
+#[test]
+fn store_of_an_unknown_format_is_refused_unchanged() {
+    for version in UNKNOWN_FORMATS {
+        let dir = scratch().unwrap();
+        let dir = dir.path();
+        make_store_of_format(dir, version);
+        fs::remove_file(sync_marker_file(dir)).unwrap();
+
+        let copies = scratch().unwrap();
+        for error in [
+            refusal(dir, || RaftStore::open(dir, unsynced())),
+            refusal(dir, || RaftStore::create(dir, unsynced())),
+            refusal(dir, || RaftStore::restore(dir, copies.path().join("new"))),
+        ] {
+            let Reason::Corruption { kind, .. } = &error.0 else {
+                panic!("{error}");
+            };
+            assert_eq!(*kind, CorruptionKind::SyncMarkerMissing);
+        }
+
+        let before = fingerprint(dir);
+        let copies = scratch().unwrap();
+        let view = View::open(dir, None, copies.path()).unwrap();
+        assert_unknown_format(view.refusal().unwrap(), version);
+        drop(view);
+
+        let copies = scratch().unwrap();
+        let locked = Locked::take(dir).unwrap();
+        let view = locked.view(None, copies.path()).unwrap();
+        assert_unknown_format(view.refusal().unwrap(), version);
+        assert!(fingerprint(dir) == before, "files have changed");
+    }
 }
 
 #[test]
-fn borrowed_store_of_an_earlier_build_is_refused_unchanged() {
-    let dir = scratch().unwrap();
-    let db = application_database(&database_dir(dir.path()), &[]);
-    let format = record::StoreFormat {
-        version: 6,
-        ..Default::default()
-    };
-    db.put(keys::FORMAT, record::encode_format(&format))
-        .unwrap();
+fn borrowed_store_of_an_unknown_format_is_refused_unchanged() {
+    for version in UNKNOWN_FORMATS {
+        let dir = scratch().unwrap();
+        let db = application_database(&database_dir(dir.path()), &[]);
+        let owns_database = false;
+        db.put(keys::FORMAT, format_record(version, owns_database))
+            .unwrap();
 
-    assert_outdated(&refusal(dir.path(), || {
-        RaftStore::open_with_db(db.clone(), "default", unsynced())
-    }));
+        let error = refusal(dir.path(), || {
+            RaftStore::open_with_db(db.clone(), "default", unsynced())
+        });
+
+        assert_unknown_format(&error, version);
+    }
 }

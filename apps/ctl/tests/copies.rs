@@ -14,12 +14,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use common::{
-    FAILED, IN_USE, LOST, Output, contents, corruption, ctl, ctl_once, entries, make_store, on,
-    open,
+    FAILED, IN_USE, LOST, Output, UNKNOWN_FORMAT, contents, corruption, ctl, ctl_once, entries,
+    make_store, on, open,
 };
-use raft_rocks::internal::Reason;
+use raft_rocks::internal::{Reason, record};
 use raft_rocks::raft::Storage;
 use raft_rocks::{Error, RaftStore};
+use raft_rocks_testkit::tamper;
 
 #[cfg(target_os = "linux")]
 raft_rocks_testkit::private_mounts!();
@@ -293,20 +294,24 @@ fn commands_find_logs_on_another_device() {
     );
 }
 
+/// The store lacks its sync marker, which `repair --accept-loss` would create in a known format.
 #[test]
-fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
-    let places = Places::new();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-6");
-    common::copy_store(Path::new(fixture), &places.store);
+fn store_of_an_unknown_format_is_neither_repaired_nor_taken_for_corrupt() {
+    for version in [record::STORE_VERSION - 1, record::STORE_VERSION + 1] {
+        let places = Places::new();
+        make_store(&places.store);
+        tamper(&places.store, |db| corruption::set_format(db, version));
+        fs::remove_file(places.store.join("sync-marker")).unwrap();
+        let before = contents(&places.store);
 
-    for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
-        let refused = on(&places.store, command);
-        assert!(
-            refused.to_string().contains("outdated store format"),
-            "{refused}"
-        );
-        assert!(!refused.to_string().contains("corrupt"), "{refused}");
-        assert_eq!(refused.code, FAILED, "{refused}");
+        let repair = ["repair", "--yes", "--accept-loss", "--json"];
+        for command in [&repair[..], &["verify", "--json"], &["doctor", "--json"]] {
+            let refused = on(&places.store, command);
+            assert_eq!(refused.codes(), ["format-newer"], "{refused}");
+            assert_eq!(refused.code, UNKNOWN_FORMAT, "{refused}");
+        }
+
+        assert!(contents(&places.store) == before, "files have changed");
     }
 }
 

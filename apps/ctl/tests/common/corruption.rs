@@ -108,7 +108,7 @@ corruptions! {
     format_missing: 3 "format-corrupt" "/format" Impossible,
         |store| tamper(store, |db| db.delete(keys::FORMAT).unwrap());
     format_newer: 5 "format-newer" "the store" Impossible,
-        |store| tamper(store, newer_format);
+        |store| tamper(store, |db| set_format(db, record::STORE_VERSION + 1));
 
     hole_after_commit: 3 "hole" "/raft/entry/55" Lossy(after(11, 54)),
         |store| tamper(store, |db| db.delete(keys::entry(0, 55)).unwrap());
@@ -210,13 +210,14 @@ fn newer_table_format(store: &Path) {
     fs::write(table, bytes).unwrap();
 }
 
-fn newer_format(db: &Records) {
-    let newer = StoreFormat {
-        version: record::STORE_VERSION + 1,
+pub fn set_format(db: &Records, version: u32) {
+    let format = StoreFormat {
+        version,
         store_id: vec![7; 16],
         owns_database: true,
     };
-    db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
+    db.put(keys::FORMAT, record::encode_format(&format))
+        .unwrap();
 }
 
 fn put<R: MetaRecord>(store: &Path, record: &R) {

@@ -27,6 +27,7 @@ pub const FAILED: i32 = 1;
 pub const CORRUPT: i32 = 2;
 pub const LOST: i32 = 3;
 pub const IN_USE: i32 = 4;
+pub const UNKNOWN_FORMAT: i32 = 5;
 
 /// What the tool has printed, and its exit code.
 pub struct Output {
