@@ -281,25 +281,9 @@ impl<'a> Input<'a> {
         self.rest.is_empty()
     }
 
-    /// Reads a varint: seven bits per byte, lowest first; the eighth is set if more bytes follow.
+    /// Reads a varint, which RocksDB encodes as protobuf does.
     pub(crate) fn varint(&mut self) -> Option<u64> {
-        let mut number = 0_u64;
-        for shift in (0..u64::BITS).step_by(7) {
-            let (&byte, rest) = self.rest.split_first()?;
-            self.rest = rest;
-
-            let bits = u64::from(byte & 0x7f);
-            // The tenth byte may hold one bit only.
-            if bits > u64::MAX >> shift {
-                return None;
-            }
-
-            number |= bits << shift;
-            if byte & 0x80 == 0 {
-                return Some(number);
-            }
-        }
-        None
+        prost::encoding::decode_varint(&mut self.rest).ok()
     }
 
     /// Reads a length and as many bytes.
