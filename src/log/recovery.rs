@@ -26,7 +26,7 @@ use crate::log::group_state::{GroupState, Violation};
 use crate::log::member_history::MemberHistory;
 use crate::log::metadata;
 use crate::log::safeguards::Safeguards;
-use crate::log::term_index::TermIndex;
+use crate::log::term_index::{TermIndex, lowest_term_after};
 use crate::snapshots::SnapshotDir;
 use crate::snapshots::reader;
 
@@ -487,7 +487,7 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
             Some(term) => term,
             None if index == self.last.last_index => self.last.last_term,
             // Assume the lowest possible term, which cannot contradict a later entry.
-            None => previous.max(1),
+            None => lowest_term_after(previous),
         };
 
         check_term(self.group, index, term, previous)?;
@@ -556,9 +556,10 @@ fn missing_entry(group: u64, index: u64, found: &str) -> Error {
 
 /// Checks that the term of an entry is above 0, and at least the term of an earlier entry.
 fn check_term(group: u64, index: u64, term: u64, previous: u64) -> Result<()> {
-    if term == 0 || term < previous {
+    let term_min = lowest_term_after(previous);
+    if term < term_min {
         let key = keys::display(&keys::entry(group, index));
-        let expected = format!("a term of at least {}: terms never fall", previous.max(1));
+        let expected = format!("a term of at least {term_min}: terms never fall");
         return Err(
             Error::corruption(CorruptionKind::Entry, key, expected, term.to_string())
                 .located(group, index),

@@ -6,6 +6,13 @@
 
 use std::sync::Arc;
 
+/// Returns the lowest term that an entry can have after an entry of term `previous`. Terms never
+/// decrease, and no leader has the term 0, which only the index before a new log has.
+#[inline]
+pub fn lowest_term_after(previous: u64) -> u64 {
+    previous.max(1)
+}
+
 /// The terms at `[truncated index, last index]` as runs of equal terms.
 ///
 /// Invariants:

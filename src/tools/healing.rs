@@ -41,6 +41,7 @@ use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 use crate::log::group_state::GroupState;
 use crate::log::recovery;
+use crate::log::term_index::lowest_term_after;
 use crate::snapshots::SnapshotDir;
 use crate::snapshots::reader;
 use crate::storage::supply::{EntryId, SuppliedEntries};
@@ -207,8 +208,7 @@ impl CorruptEntries {
             let term_min = if index == self.anchor.index {
                 self.anchor.term
             } else {
-                // The term before the first entry of a log can be 0, but no leader has term 0.
-                previous_term.max(1)
+                lowest_term_after(previous_term)
             };
 
             let term = term_of(self.group, index, bytes)?;

@@ -83,7 +83,8 @@ impl States {
             .collect()
     }
 
-    /// Returns the highest recorded commit index, `None` if the hard state is faulty.
+    /// Returns the highest recorded commit index, `None` if the hard state is faulty. An open
+    /// refuses an uncommit index that disagrees, but a repair keeps the entries before that index.
     pub fn commit(&self) -> Option<u64> {
         let hard_state = self.hard_state.as_ref().ok()?;
         let mut commit = hard_state.commit;

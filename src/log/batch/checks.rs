@@ -6,6 +6,7 @@ use super::request::{IncomingSnapshot, RareParts, Write};
 use crate::error::{Error, Reason, Result};
 use crate::format::record::{HardState, SnapshotRecord};
 use crate::log::group_state::GroupState;
+use crate::log::term_index::lowest_term_after;
 
 /// The highest index that a log may have, so that `index + 1` cannot overflow.
 pub(super) const INDEX_MAX: u64 = u64::MAX - 1;
@@ -97,7 +98,7 @@ pub(super) fn check_next_entry(entry: &Entry, last: u64, last_term: u64) -> Resu
             first: entry.index,
         }));
     }
-    if entry.term == 0 || entry.term < last_term {
+    if entry.term < lowest_term_after(last_term) {
         return Err(Error(Reason::EntryTerm {
             index: entry.index,
             term: entry.term,

@@ -261,9 +261,8 @@ impl Planner<'_> {
     /// that start is deleted too, because the log needs its term.
     fn base_within_data(&self) -> Result<Base, String> {
         let log = &self.scan.log;
-        let mut runs = log.runs.iter();
-        let index = match runs.find(|run| (run.low..=run.high).contains(&self.applied)) {
-            Some(run) => run.low,
+        let index = match log.run_of(self.applied) {
+            Some(run) => run.low(),
             None => self.applied,
         };
 

@@ -1,8 +1,11 @@
 //! The entries of a group as they are on disk, within the recorded bounds or not.
+//!
+//! The store's recovery has its own loop over the entries, because it needs valid state records and
+//! reads only between their bounds, while this scan also serves to rebuild those records.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
-use raft_rocks::internal::{Reason, record};
+use raft_rocks::internal::{Reason, TermIndex, lowest_term_after, record};
 use raft_rocks::keys::{self, Key};
 use raft_rocks::tools::View;
 use raft_rocks::{Error, Result};
@@ -36,46 +39,31 @@ pub struct Problem {
 /// Consecutive sound entries whose terms never decrease.
 #[derive(Clone, Debug)]
 pub struct Run {
-    pub low: u64,
-    /// The last index, included.
-    pub high: u64,
-    /// The first index of each term, and the term.
-    terms: Vec<(u64, u64)>,
+    /// The first entry takes the place of the truncated index, whose term is kept too.
+    terms: TermIndex,
 }
 
 impl Run {
     fn new(index: u64, term: u64) -> Run {
         Run {
-            low: index,
-            high: index,
-            terms: vec![(index, term)],
+            terms: TermIndex::new(index, term),
         }
     }
 
-    fn last_term(&self) -> u64 {
-        self.terms.last().map_or(0, |(_, term)| *term)
+    pub fn low(&self) -> u64 {
+        self.terms.truncated()
     }
 
-    fn push(&mut self, term: u64) {
-        self.high += 1;
-        if term != self.last_term() {
-            self.terms.push((self.high, term));
-        }
-    }
-
-    fn term(&self, index: u64) -> Option<u64> {
-        if !(self.low..=self.high).contains(&index) {
-            return None;
-        }
-        let (_, term) = self.terms.iter().rfind(|(from, _)| *from <= index)?;
-        Some(*term)
+    /// Returns the last index, included.
+    fn high(&self) -> u64 {
+        self.terms.last()
     }
 }
 
 /// The result of reading a group's entries.
 #[derive(Default)]
 pub struct LogScan {
-    pub runs: Vec<Run>,
+    runs: Vec<Run>,
     pub problems: Vec<Problem>,
     /// The number of problems beyond [`PROBLEMS_MAX`].
     pub problems_left_out: u64,
@@ -171,14 +159,14 @@ impl LogScan {
                 return self.add_problem(index, index, Fault::Corrupt, &detail);
             }
         };
-        let previous = self.runs.last().map_or(0, Run::last_term);
-        if term == 0 || term < previous {
+        let previous = self.runs.last().map_or(0, |run| run.terms.last_term());
+        if term < lowest_term_after(previous) {
             let detail = format!("term {term} after term {previous}");
             return self.add_problem(index, index, Fault::FallingTerm, &detail);
         }
 
         match self.runs.last_mut() {
-            Some(run) if run.high.checked_add(1) == Some(index) => run.push(term),
+            Some(run) if run.high().checked_add(1) == Some(index) => run.terms.push(term),
             _ => self.runs.push(Run::new(index, term)),
         }
     }
@@ -205,26 +193,30 @@ impl LogScan {
 
     /// Returns the lowest index with a sound entry.
     pub fn lowest(&self) -> Option<u64> {
-        self.runs.first().map(|run| run.low)
+        self.runs.first().map(Run::low)
     }
 
     /// Returns the last of the sound entries that follow `index` without a gap, or `index`.
     pub fn last_sound_after(&self, index: u64) -> u64 {
         let next = index.saturating_add(1);
+        self.run_of(next).map_or(index, Run::high)
+    }
+
+    /// Returns the run that contains a sound entry.
+    pub fn run_of(&self, index: u64) -> Option<&Run> {
         let mut runs = self.runs.iter();
-        runs.find(|run| (run.low..=run.high).contains(&next))
-            .map_or(index, |run| run.high)
+        runs.find(|run| (run.low()..=run.high()).contains(&index))
     }
 
     /// Returns the term of a sound entry.
     pub fn term(&self, index: u64) -> Option<u64> {
-        self.runs.iter().find_map(|run| run.term(index))
+        self.run_of(index)?.terms.term(index)
     }
 
     /// Returns the term of the last sound entry before the faulty entry `index`.
     pub fn term_before(&self, index: u64) -> Option<u64> {
-        let run = self.runs.iter().rfind(|run| run.high < index)?;
-        Some(run.last_term())
+        let run = self.runs.iter().rfind(|run| run.high() < index)?;
+        Some(run.terms.last_term())
     }
 
     /// Returns the problems that reach `from` or lie after it.
