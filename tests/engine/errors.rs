@@ -30,29 +30,64 @@ fn from_rocksdb() -> raft_rocks::rocksdb::Error {
 fn examples() -> Vec<Error> {
     let path = || "data/raft".into();
     let text = str::to_owned;
+
     vec![
+        // The call lacks a resource or a file.
         Error(Reason::Io { op: "create", path: path(), source: full() }),
         Error(Reason::Locked { path: path() }),
         Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }),
         Error(Reason::NoSpaceForWrite { path: path(), needed: 70_000_000, free: 69_000_000 }),
         Error(Reason::StoreMissing { path: path(), call: "create" }),
         Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }),
-        Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }),
+        Error(Reason::Thread {
+            name: "raft-rocks-fetch",
+            source: io::ErrorKind::WouldBlock.into(),
+        }),
         Error(Reason::RandomSource { source: io::ErrorKind::Unsupported.into() }),
         Error(Reason::SnapshotNotStaged { index: 8, term: 2 }),
+
+        // RocksDB or the disk has failed.
         Error(Reason::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }),
         Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }),
         Error(Reason::SyncMarker { op: "write", path: path(), source: full() }),
         Error(Reason::DiskFilled { cause: "RocksDB cannot write: no space left on device".into() }),
         Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }),
-        Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }),
+
+        // The stored data is corrupt, lost, or of another version.
+        Error(Reason::Corruption {
+            kind: CorruptionKind::Entry,
+            group: Some(0),
+            index: Some(17),
+            key: text("/raft/entry/17"),
+            expected: text("an entry"),
+            found: text("none"),
+        }),
         Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }),
-        Error(Reason::BorrowedWritesLost { synced: 12, recovered: 8, restored_file: "data/db.raft-snapshots-raft/restored".into() }),
+        Error(Reason::BorrowedWritesLost {
+            synced: 12,
+            recovered: 8,
+            restored_file: "data/db.raft-snapshots-raft/restored".into(),
+        }),
         Error(Reason::UnsupportedFormat { found: 8, supported: 7 }),
-        Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }),
-        Error(Reason::InvalidArgument { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }),
-        Error(Reason::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }),
+        Error(Reason::UnsupportedRocksDb {
+            found: text("12.1.0"),
+            supported: text("11.8.1"),
+            reason: text("database at data/raft/db: expected valid files, found unknown ones"),
+        }),
+
+        // The call does not fit the options, the directory or the open handles.
+        Error(Reason::InvalidArgument {
+            field: "write_queue_bytes",
+            reason: text("the minimum is 65536 (64 KiB)"),
+        }),
+        Error(Reason::ForeignDirectory {
+            path: path(),
+            kind: ForeignKind::RaftEngine,
+            found: "data/raft/0000000000000001.raftlog".into(),
+        }),
         Error(Reason::StillOpen { stores: 1, groups: 2, snapshots: 0 }),
+
+        // The entries or indexes do not fit the log.
         Error(Reason::Gap { last: 4, first: 9 }),
         Error(Reason::Compacted { index: 3, first: 5 }),
         Error(Reason::Unavailable { index: 9, last: 4 }),
@@ -60,6 +95,8 @@ fn examples() -> Vec<Error> {
         Error(Reason::CommittedEntry { index: 3, term: 4 }),
         Error(Reason::AlreadyInLog { index: 7, last: 10 }),
         Error(Reason::IncompleteReady { last: 10, evidence: "acknowledges later ones" }),
+
+        // The states or the snapshot do not fit those of the group.
         Error(Reason::ConfStateMissing { group: 1 }),
         Error(Reason::HardStateOutOfDate { term: 2, current: 3 }),
         Error(Reason::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }),
@@ -69,15 +106,21 @@ fn examples() -> Vec<Error> {
         Error(Reason::SnapshotOutOfDate { index: 4, current: 8 }),
         Error(Reason::InvalidSnapshot { index: 0, term: 0 }),
         Error(Reason::StagedSnapshotMismatch { group: 1, index: 8 }),
+
+        // The store does not allow this call.
         Error(Reason::SyncRequired),
         Error(Reason::CalledFromCallback),
         Error(Reason::ColumnFamily { family: text("kv") }),
         Error(Reason::TooLong { what: "value", len: 5_000_000_000 }),
         Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }),
+
+        // The store or the group is not in the state that the call expects.
         Error(Reason::StoreExists { path: path(), group: 0, call: "open" }),
         Error(Reason::AlreadyInitialized { group: 1 }),
         Error(Reason::GroupDestroyed { group: 1 }),
         Error(Reason::UnrestoredBackup { path: "backups/monday".into() }),
+
+        // One part of a write of several groups has one of the above reasons.
         Error(Reason::BatchRefused { group: 7, source: Reason::Gap { last: 4, first: 9 }.into() }),
     ]
 }

@@ -259,6 +259,7 @@ enum Overlap {
         key: u8,
         value: Option<u8>,
     },
+
     Unlock {
         lock: u8,
         version: Option<u8>,
@@ -267,6 +268,7 @@ enum Overlap {
         lock: u8,
         owner: u8,
     },
+
     Renew {
         lease: u8,
         #[serde(default)]
@@ -280,6 +282,7 @@ enum Overlap {
         #[serde(flatten)]
         flat: Empty,
     },
+
     Tag {
         #[serde(alias = "labels")]
         tags: HashSet<u8>,
@@ -288,6 +291,7 @@ enum Overlap {
     Label {
         labels: HashSet<u8>,
     },
+
     Traced {
         traced: u8,
         #[serde(skip_deserializing)]

@@ -46,6 +46,7 @@ impl Code {
                 "manifest-corrupt",
                 "the MANIFEST is intact up to its last sync",
             ),
+
             Code::SyncMarkerMissing => (
                 "sync-marker-missing",
                 "the sync marker, the file `sync-marker`, is next to the database",
@@ -58,6 +59,7 @@ impl Code {
                 "sync-marker-foreign",
                 "sync marker and database belong to the same store",
             ),
+
             Code::CurrentMissing => ("current-missing", "the file CURRENT names the MANIFEST"),
             Code::DatabaseCorrupt => ("database-corrupt", "RocksDB's files are as it wrote them"),
             Code::FormatCorrupt => (
@@ -66,12 +68,15 @@ impl Code {
             ),
             Code::FormatNewer => ("format-newer", "this version knows the store's format"),
             Code::Unreadable => ("unreadable", "the store's files can be read"),
+
             Code::RecordMissing => ("record-missing", "each group has all of its records"),
             Code::RecordCorrupt => ("record-corrupt", "a record is as it was written"),
+
             Code::Hole => ("hole", "the log has no gaps"),
             Code::EntryCorrupt => ("entry-corrupt", "an entry is as it was written"),
             Code::TermsFall => ("terms-fall", "terms never decrease along the log"),
             Code::SstCorrupt => ("sst-corrupt", "RocksDB's SST files are as it wrote them"),
+
             Code::LastIndexWrong => (
                 "last-index-wrong",
                 "the last index and its term are those of the last entry",
@@ -81,6 +86,7 @@ impl Code {
                 "the uncommit index is the commit index plus 1",
             ),
             Code::CommitOutside => ("commit-outside", "the commit index is in the log"),
+
             Code::SnapshotFile => (
                 "snapshot-file",
                 "the file of the recorded snapshot is as it was written",

@@ -740,6 +740,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
             let line = lines.iter_mut().find(is_named);
             let line = line.unwrap_or_else(|| panic!("{output}"));
             let model = &regions[line["region"].as_u64().unwrap() as usize - 1].model;
+
             if advises("--vote") && line["term"].is_null() {
                 let HardState {
                     term, vote, commit, ..
@@ -756,6 +757,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
                 line["last_index"] = model.last().into();
                 met.push("replaced tail");
             }
+
             states(&places, &lines);
         }
     };

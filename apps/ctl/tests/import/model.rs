@@ -97,6 +97,7 @@ impl Model {
     pub fn step(&mut self, random: &mut Rng) -> Change {
         let commit = self.hard_state.commit;
         let last = self.last();
+
         match random.u8(..20) {
             0..6 => Change::Append(self.append(last + 1, random.u64(1..8), random)),
             6..11 => {
@@ -113,18 +114,28 @@ impl Model {
             }
             15..19 => {
                 self.commit(random);
-                let some = random.u64(self.truncated..=self.applied);
-                self.truncated = if random.bool() { self.applied } else { some };
+                self.compact(random);
                 Change::Compact
             }
             _ => {
-                self.append(commit + 1, random.u64(1..10), random);
-                self.truncated = self.last();
-                self.applied = self.last();
-                self.hard_state.commit = self.last();
+                self.install(random);
                 Change::Install
             }
         }
+    }
+
+    /// Compacts all applied entries, or some of them.
+    fn compact(&mut self, random: &mut Rng) {
+        let some = random.u64(self.truncated..=self.applied);
+        self.truncated = if random.bool() { self.applied } else { some };
+    }
+
+    /// Replaces the log by a snapshot after the commit index.
+    fn install(&mut self, random: &mut Rng) {
+        self.append(self.hard_state.commit + 1, random.u64(1..10), random);
+        self.truncated = self.last();
+        self.applied = self.last();
+        self.hard_state.commit = self.last();
     }
 
     fn vote(&mut self, random: &mut Rng) {

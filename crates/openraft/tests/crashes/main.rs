@@ -199,11 +199,13 @@ async fn child<L: Log>(dir: &Path) {
                     log.append(entries).await;
                     report(done);
                 });
+
                 // The first poll submits the entries.
                 let polled = poll_fn(|context| Poll::Ready(append.as_mut().poll(context))).await;
                 if polled.is_pending() {
                     under_way.push_back(append);
                 }
+
                 if under_way.len() > UNDER_WAY_MAX
                     && let Some(first) = under_way.pop_front()
                 {
@@ -211,6 +213,7 @@ async fn child<L: Log>(dir: &Path) {
                 }
                 continue;
             }
+
             // A commit has no acknowledgement of its own.
             Op::Commit(upto) => {
                 log.commit(upto).await;
