@@ -4,16 +4,10 @@ use rocksdb::DB;
 
 use crate::db::options::database_error;
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
+use crate::files::random::random_id;
 use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord};
 use crate::format::keys;
 use crate::format::record::{self, STORE_VERSION, StoreFormat};
-
-/// Returns the id of a new store or group.
-pub(crate) fn random_id() -> Result<[u8; 16]> {
-    let mut id = [0; 16];
-    getrandom::getrandom(&mut id).map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
-    Ok(id)
-}
 
 /// Returns the encoded record of a new store, with a random id.
 pub(crate) fn generate(owns_database: bool) -> Result<Vec<u8>> {

@@ -40,6 +40,7 @@ use crate::files::changes::{make_dir, remove_dir, remove_file, sync_dir, write_w
 use crate::files::listing::{canonical, list_if_present};
 use crate::files::lock::Lock;
 use crate::files::paths::DATABASE_DIR;
+use crate::files::random::random_id;
 
 /// The file in the store's directory that names the WAL directory, if that is outside.
 pub(crate) const FILE: &str = "wal-dir";
@@ -203,9 +204,8 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
 
 /// Creates a WAL directory with a random name in `parent`, and makes the store its owner.
 fn create_subdirectory(dir: &Path, parent: &Path) -> Result<PathBuf> {
-    let mut id = [0; 16];
-    getrandom::getrandom(&mut id).map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
-    let wal_dir = parent.join(format!("{PREFIX}{:0ID_DIGITS$x}", u128::from_be_bytes(id)));
+    let id = u128::from_be_bytes(random_id()?);
+    let wal_dir = parent.join(format!("{PREFIX}{id:0ID_DIGITS$x}"));
 
     // Only this user gets access. The mode of the store's directory does not protect outside WALs.
     fs::DirBuilder::new()

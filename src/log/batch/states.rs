@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::db::Db;
-use crate::db::format_record::random_id;
 use crate::error::Result;
+use crate::files::random::random_id;
 use crate::format::keys;
 use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, LastIndex, MetaRecord,

@@ -9,6 +9,8 @@ pub(super) const ENTRY_OVERHEAD_BYTES: usize = 80;
 const EXEMPT_BYTES_MAX: usize = 4 << 10;
 
 /// Returns an upper bound of the bytes that these entries take in a write.
+///
+/// It uses the documented overhead. The store's own count is private, and follows its encoding.
 pub(crate) fn entries_len(entries: &[Entry]) -> usize {
     let len = |entry: &Entry| entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES;
     entries.iter().map(len).sum()
