@@ -39,6 +39,8 @@ pub(crate) use self::encoded_index::EncodedIndex;
 pub use self::entry::*;
 pub use self::envelope::*;
 pub use self::payloads::*;
+#[cfg(doc)]
+use crate::format::keys::Meta;
 
 /// The format version of a whole store ([Storage format]). An open refuses any other version.
 ///
