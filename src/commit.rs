@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::{FsyncPolicy, StoreOptions};
 use crate::db::Db;
-use crate::db::space::LARGE_DATA_BYTES;
+use crate::db::LARGE_DATA_BYTES;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
 use crate::metrics;
@@ -99,7 +99,7 @@ impl DatabaseJournal {
     /// Turns a panic into an error. The application's logger runs inside the database and may
     /// panic; the thread then holds the writing or syncing role, and all others would hang.
     fn catch_panic(&self, run: impl FnOnce() -> Result<()>) -> Result<()> {
-        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.wal.panicked()))
+        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.poison_after_panic()))
     }
 }
 
@@ -149,7 +149,6 @@ impl Journal for DatabaseJournal {
 
             // The disk space was reserved only until the write, whatever its result.
             self.db
-                .space
                 .release(changes.iter().map(|write| write.disk_bytes).sum());
 
             if written.is_ok() {
@@ -162,7 +161,7 @@ impl Journal for DatabaseJournal {
     fn sync(&self) -> Result<()> {
         self.catch_panic(|| {
             let start = Instant::now();
-            let synced = self.db.wal.sync();
+            let synced = self.db.sync();
             update_average(&self.sync_nanos, nanos_since(start));
             metrics::synced(start.elapsed());
             synced
@@ -171,7 +170,7 @@ impl Journal for DatabaseJournal {
 
     /// Returns the error with which a poisoned store refuses writes.
     fn refusal(&self) -> Error {
-        self.db.wal.poisoned()
+        self.db.poisoned()
     }
 
     /// Yields the CPU once, and returns how the committer goes on waiting for further writes. The
@@ -292,7 +291,7 @@ impl GroupCommit {
         };
         self.queue
             .reserve(size)
-            .inspect_err(|_| db.space.release(disk_bytes))?;
+            .inspect_err(|_| db.release(disk_bytes))?;
 
         Ok(Reserved {
             commits: self,
@@ -374,7 +373,7 @@ pub(crate) struct Reserved<'a> {
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         self.commits.queue.release(self.size);
-        self.db.space.release(self.disk_bytes);
+        self.db.release(self.disk_bytes);
     }
 }
 
@@ -391,7 +390,7 @@ impl Reserved<'_> {
         // changes never reaches the journal, so its disk space has to be released here.
         let reserved = ManuallyDrop::new(self);
         if changes.is_none() {
-            reserved.db.space.release(reserved.disk_bytes);
+            reserved.db.release(reserved.disk_bytes);
         }
 
         Request {
@@ -458,12 +457,12 @@ fn reserve_disk_space(db: &Db, demand: Demand) -> Result<u64> {
         // The size of the whole write includes the data, but with less overhead for each row.
         bytes = bytes.max(demand.bytes as u64);
         if demand.is_unchecked {
-            db.space.admit_unchecked(bulk, bytes);
+            db.admit_unchecked(bulk, bytes);
         } else {
-            db.space.admit(&db.wal, bulk, bytes)?;
+            db.admit(bulk, bytes)?;
         }
     } else if bytes > 0 {
-        db.space.admit_data(bytes);
+        db.admit_data(bytes);
     }
 
     if demand.data_bytes < LARGE_DATA_BYTES {
@@ -473,11 +472,11 @@ fn reserve_disk_space(db: &Db, demand: Demand) -> Result<u64> {
     // The caller of an unchecked write has checked only its entries, so large data can still be
     // refused. That write must not wait, however.
     let space_check = if demand.is_unchecked {
-        db.space.check_admitted(&db.wal)
+        db.check_admitted()
     } else {
-        db.space.wait_until_admitted_fit(&db.wal)
+        db.wait_until_admitted_fit()
     };
-    space_check.inspect_err(|_| db.space.release(bytes))?;
+    space_check.inspect_err(|_| db.release(bytes))?;
     Ok(bytes)
 }
 

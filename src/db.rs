@@ -1,4 +1,4 @@
-//! RocksDB: the database handle, and the checks of the database's files before they are written.
+//! The database of a store. The code above sees only [`Db`], and the calls that open one.
 //!
 //! A store either has its *own* database, or uses one column family of a *borrowed* database that
 //! the application has opened. Only an own database has segments, and checks of its files at the
@@ -22,57 +22,45 @@
 //! - *Foreign* data belongs to another program or to another store.
 //! - The *recovery* is the part of an open in which RocksDB replays its MANIFEST and its WALs.
 //!
-//! # The open database
+//! # Modules
 //!
-//! Start with [`db`]. Its `Db` consists of five parts, each of which uses only those above it:
+//! Each uses only those above it, and neither kind of database uses the other.
 //!
-//! - [`families`] holds RocksDB's handle, and measures the column families.
+//! - [`rocks`] holds RocksDB's handle, chooses its options, and measures the column families.
+//! - [`signals`] passes events and the close between threads.
 //! - [`health`] finds corrupt SST files, and keeps RocksDB from compacting them.
-//! - [`wal`] writes, syncs and switches the WAL, and poisons the store after a failure.
-//! - [`records`] reads raft records, and encodes them for a write.
-//! - [`space`] refuses writes that could fill the disk, and reclaims the space of deleted data.
-//!
-//! # Layout of the records
-//!
-//! - [`segments`] arranges entries so that whole SST files can be deleted.
-//! - [`states`] keeps a copy of the groups' state records in memory.
-//! - [`format_record`] stores the format version and the id of a store.
-//! - [`group_map`] is a fast hash map by group id.
-//! - [`owners`] knows the families that only a running node may change.
-//!
-//! # Opening
-//!
-//! - [`open`] checks the files of an own database, and then lets RocksDB recover.
-//! - [`options`] chooses RocksDB's options for an own database.
-//! - [`borrowed_options`] checks the options of a borrowed database.
-//! - [`resources`] divides file descriptors and threads among the stores of a process.
-//! - [`compatibility`] hides the differences between the supported versions of RocksDB.
-//! - [`build_warnings`] warns if the linked RocksDB has slow checksums or weak syncs.
-//!
-//! # Closed stores
-//!
-//! - [`offline`] opens a store without its threads, and gives a store a new identity.
-//! - [`fifo`] deletes replaced SST files without reading them, since they may be corrupt.
-//! - `tools` reads and repairs a database that an open refuses (feature `tools`).
+//! - [`wal`] writes and syncs, and poisons the store after a failure.
+//! - [`flushes`] waits for RocksDB's flushes.
+//! - [`records`] reads and encodes raft records.
+//! - [`space`] refuses writes that could fill the disk.
+//! - [`parts`] joins all these.
+//! - [`reclaim`] returns the space of deleted data.
+//! - [`own`] and [`borrowed`] are the two kinds. Each implements the four traits by which the
+//!   modules above leave a decision to it: `WalKeeper`, `Layout`, `BackgroundWork` and `Rewriter`.
+//! - [`door`] has [`Db`].
+//! - [`open`] checks the files or the family, and builds a [`Db`].
 
-pub(crate) mod borrowed_options;
-pub(crate) mod build_warnings;
-pub(crate) mod compatibility;
-pub(crate) mod door;
-pub(crate) mod families;
-pub(crate) mod fifo;
-pub(crate) mod format_record;
-pub(crate) mod group_map;
-pub(crate) mod health;
-pub(crate) mod offline;
+mod borrowed;
+mod door;
+mod flushes;
+mod health;
 pub(crate) mod open;
-pub(crate) mod options;
-pub(crate) mod owners;
-pub(crate) mod records;
-pub(crate) mod resources;
-pub(crate) mod segments;
-pub(crate) mod space;
-pub(crate) mod states;
-pub(crate) mod wal;
+mod own;
+mod parts;
+mod reclaim;
+mod records;
+pub(crate) mod rocks;
+mod signals;
+mod space;
+mod wal;
 
-pub(crate) use door::{Database, Db};
+pub(crate) use self::door::reclaimer::Reclaimer;
+pub(crate) use self::door::{Database, Db};
+pub use self::health::scrub::ScrubPosition;
+#[cfg(feature = "tools")]
+pub(crate) use self::own::fifo;
+pub(crate) use self::own::segments::POINT_DELETES_MAX;
+pub(crate) use self::records::entries::Caching;
+pub(crate) use self::space::LARGE_DATA_BYTES;
+pub use self::space::rule::BulkWrite;
+pub(crate) use self::wal::timer::{CallTimer, SLOW_CALL};

@@ -12,6 +12,7 @@ pub(crate) mod mounts;
 pub(crate) mod page_cache;
 pub(crate) mod paths;
 pub(crate) mod presence;
+pub(crate) mod probe;
 pub(crate) mod random;
 pub(crate) mod sync_marker;
 pub(crate) mod wal_dir;

@@ -1,6 +1,6 @@
 //! What a write asks of the group commit: queue capacity, disk space and a sync.
 
-use crate::db::space::rule::BulkWrite;
+use crate::db::BulkWrite;
 
 /// Whether a write is synced before it is acknowledged. The variants are ordered by strength, so a
 /// combination of writes needs the maximum of their values.

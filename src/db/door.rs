@@ -1,172 +1,283 @@
-//! The database of a store, made of parts that each own their state.
+//! [`Db`], the only type through which the code above reaches a database.
+//!
+//! This file has the calls that depend on the kind of the database, and no other file asks for that
+//! kind. The submodules add the calls that all kinds share, by subject.
 
-pub(crate) mod assemble;
-mod backup;
-pub(crate) mod borrowed;
-mod close;
-mod coverage;
-mod lost_ssts;
+#[cfg(any(test, feature = "tools"))]
+mod by_key;
+mod health;
+pub(crate) mod reclaimer;
+mod records;
+mod rows;
+mod space;
 
 use std::borrow::Borrow;
-use std::ops::{ControlFlow, Range};
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
-
-use crate::db::families::{Families, ScanLength, scan_options};
-use crate::db::fifo::ReplacedSsts;
-use crate::db::health::SstHealth;
-use crate::db::owners::FamilyOwners;
-use crate::db::records::Records;
-use crate::db::segments::Layout;
-use crate::db::space::Space;
-use crate::db::space::deleter::Deletion;
-use crate::db::space::reserve::ReserveFile;
-use crate::db::wal::Wal;
-use crate::db::wal::files::StaleWals;
-use crate::error::Result;
+use crate::config::StoreOptions;
+use crate::db::borrowed::Borrowed;
+use crate::db::own::upkeep::chores::OwnChores;
+use crate::db::parts::Parts;
+use crate::db::reclaim::round::{NoChores, Rounds};
+use crate::db::reclaim::tombstones::TombstoneCosts;
+use crate::error::{Error, Result};
+use crate::files::listing::files_len;
 use crate::files::lock::Lock;
-use crate::format::keys;
+use crate::files::sync_marker::slot::MarkerRecord;
 use crate::format::write_batch::EncodedBatch;
+use crate::rows::encoder::RowEncoder;
+use crate::rows::owners::FamilyOwners;
+use crate::snapshots::SnapshotDir;
+
+use crate::db::own::{Own, backup, close, corrupt_states};
+use crate::db::reclaim::rows::compact_application;
 
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
 
-/// The database that all groups of a store share. Its five parts are the first five fields, each of
-/// which uses only the parts before it.
-///
-/// Invariant: no handle of a part outlives this value. RocksDB has therefore closed before the last
-/// three fields are dropped, which clean up its files and release the locks.
+/// The database that all groups of a store share.
 pub(crate) struct Db {
-    pub families: Arc<Families>,
-    pub health: Arc<SstHealth>,
-    pub wal: Wal,
-    pub records: Records,
-    pub space: Space,
-    /// Descriptors of the WALs that the open has deleted. The system keeps the blocks of an open
-    /// file, so the slow work of freeing them is left to the background.
-    pub old_wals: Mutex<Vec<Deletion>>,
+    kind: Kind,
+    owners: FamilyOwners,
+    row_encoder: RowEncoder,
+    tombstone_costs: TombstoneCosts,
+    /// The size from which the data of an entry is compressed, or `None` for no compression.
+    compress_bytes_min: Option<usize>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
-    pub has_verified_files: bool,
-    pub owners: FamilyOwners,
-    /// The WALs that a close no longer needs after its flush.
-    stale_wals: StaleWals,
-    /// The SST files that [`Db::replace_corrupt_states`] has replaced, and that a close deletes.
-    replaced_states: ReplacedSsts,
-    _locks: Locks,
+    has_verified_files: bool,
 }
 
-/// The locks of a store that owns its directory.
-#[derive(Default)]
-pub(crate) struct Locks {
-    /// The lock of a separate WAL directory. A copy of the store names the same directory, and must
-    /// not use it even if the open has not recognised the copy.
-    pub _wals: Option<Lock>,
-    pub _store: Option<Lock>,
+#[expect(clippy::large_enum_variant, reason = "a store has only one database")]
+enum Kind {
+    Own(Own),
+    Borrowed(Borrowed),
+    /// A store's own database that is open for reading. No store runs on it.
+    ReadOnly(Parts),
+}
+
+/// Counters since the store was opened.
+pub(crate) struct Counters {
+    /// Syncs of WALs.
+    pub wal_syncs: u64,
+    /// Bytes written to WALs.
+    pub wal_bytes: u64,
+    /// Syncs of the sync marker.
+    pub sync_marker_syncs: u64,
+    /// Segments that were sealed, each with a new WAL.
+    pub segments_sealed: u64,
+    /// SST files whose last live entries were moved to a newer segment.
+    pub segments_moved: u64,
+    /// SST files that were dropped because they had no live entry.
+    pub segments_dropped: u64,
 }
 
 impl Db {
-    /// Joins the parts of an open database, and creates its accounting of disk space.
-    pub(crate) fn new(
-        wal: Wal,
-        records: Records,
-        reserve_files: Vec<ReserveFile>,
-        locks: Locks,
-    ) -> Db {
+    pub(super) fn of_own(own: Own, options: &StoreOptions, has_verified_files: bool) -> Self {
         Db {
-            families: Arc::clone(&records.families),
-            health: Arc::clone(&records.health),
-            space: Space::new(&records.families, &wal, reserve_files),
-            wal,
-            records,
-            old_wals: Mutex::default(),
-            has_verified_files: false,
-            owners: FamilyOwners::default(),
-            stale_wals: StaleWals::default(),
-            replaced_states: ReplacedSsts::default(),
-            _locks: locks,
+            compress_bytes_min: options.compress_bytes_min,
+            has_verified_files,
+            ..Db::of(Kind::Own(own))
         }
     }
 
+    pub(super) fn of_borrowed(borrowed: Borrowed, options: &StoreOptions) -> Self {
+        Db {
+            compress_bytes_min: options.compress_bytes_min,
+            ..Db::of(Kind::Borrowed(borrowed))
+        }
+    }
+
+    pub(super) fn of_read_only(parts: Parts) -> Self {
+        Db::of(Kind::ReadOnly(parts))
+    }
+
+    fn of(kind: Kind) -> Self {
+        Db {
+            kind,
+            owners: FamilyOwners::default(),
+            row_encoder: RowEncoder::default(),
+            tombstone_costs: TombstoneCosts::default(),
+            compress_bytes_min: None,
+            has_verified_files: false,
+        }
+    }
+
+    #[inline]
+    pub(super) fn parts(&self) -> &Parts {
+        match &self.kind {
+            Kind::Own(own) => &own.parts,
+            Kind::Borrowed(borrowed) => &borrowed.parts,
+            Kind::ReadOnly(parts) => parts,
+        }
+    }
+
+    fn own(&self) -> Option<&Own> {
+        match &self.kind {
+            Kind::Own(own) => Some(own),
+            Kind::Borrowed(_) | Kind::ReadOnly(_) => None,
+        }
+    }
+
+    /// Completes the open for a store that keeps its snapshots in `snapshots`. The loss of that
+    /// directory then poisons the store, and its files obey the admission rule. Also creates the
+    /// reserve files.
+    pub(crate) fn start(&mut self, snapshots: &mut SnapshotDir) -> Result<()> {
+        let parts = match &mut self.kind {
+            Kind::Own(own) => &mut own.parts,
+            Kind::Borrowed(borrowed) => &mut borrowed.parts,
+            Kind::ReadOnly(parts) => parts,
+        };
+        parts.presence.watch(snapshots.path().to_owned());
+        parts.space.start(snapshots)
+    }
+
+    /// Returns the directory of the database.
+    pub(crate) fn path(&self) -> &Path {
+        self.parts().families.path()
+    }
+
+    /// Returns RocksDB's handle, which the caller must only read.
+    pub(crate) fn rocks(&self) -> &Database {
+        &self.parts().families.rocks
+    }
+
+    pub(crate) fn has_verified_files(&self) -> bool {
+        self.has_verified_files
+    }
+}
+
+/// # Writes
+impl Db {
     /// Writes all `batches` in order, atomically and without a sync.
     ///
     /// # Errors
-    /// As [`Writer::write`](crate::db::wal::Writer::write).
+    /// [`Reason::Poisoned`]: nothing was written. After any other error, it is unknown whether the
+    /// changes reached the disk, and the store is poisoned.
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        let switches_before = self.wal.switches();
-        self.records.write(&mut self.wal.lock(), batches)?;
-
-        // A switch of the WAL starts a flush, which can trigger a compaction of the application's
-        // families. Check its space now, because the reclaimer's next round could be too late.
-        if self.wal.switches() != switches_before {
-            self.plan_application_compactions();
+        match &self.kind {
+            Kind::Own(own) => own.write(batches),
+            Kind::Borrowed(borrowed) => borrowed.write(batches),
+            Kind::ReadOnly(_) => Err(Error::invalid("db", "it is open only for reading")),
         }
-        Ok(())
     }
 
-    /// Reads the records of the raft family in `[low, high)`, and returns an upper bound of their
-    /// size in SST files. The bound is `u64::MAX` if a close cancels the scan.
-    pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
-        if high.is_some_and(|high| high <= low) {
-            return Ok(0);
-        }
-        self.scan_live_bytes_in(self.families.raft_family(), low, high)
+    /// Makes all earlier writes durable, and records that in the sync marker.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write).
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.parts().wal.sync()
     }
 
-    /// Reads all records of a family, and returns an upper bound of their size in SST files. The
-    /// bound is `u64::MAX` if a close cancels the scan.
-    pub(crate) fn scan_live_bytes_of_family(&self, family: &str) -> Result<u64> {
-        self.scan_live_bytes_in(family, b"", None)
+    /// Seals the newest segment, if there are segments, and waits for the flush of all memtables.
+    pub(crate) fn seal(&self) -> Result<()> {
+        self.own().map_or(Ok(()), |own| own.writer.seal())
     }
 
-    /// Reads the records of any family in `[low, high)`, and returns an upper bound of their size
-    /// in SST files. The bound is `u64::MAX` if a close cancels the scan.
-    pub(crate) fn scan_live_bytes_in(
-        &self,
-        family: &str,
-        low: &[u8],
-        high: Option<&[u8]>,
-    ) -> Result<u64> {
-        // An SST file stores a sequence number and three lengths with each record.
-        const RECORD_OVERHEAD_BYTES: usize = 12;
-
-        let mut bytes = 0;
-        let _ = self.records.scan_in(
-            family,
-            scan_options(ScanLength::Long),
-            low,
-            high,
-            |key, value| {
-                bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
-                if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
-                    bytes = u64::MAX;
-                    return Ok(ControlFlow::Break(()));
-                }
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
-        Ok(bytes)
+    /// Durably writes all states again, if they have a column family to themselves.
+    pub(crate) fn write_states_again(&self) -> Result<()> {
+        self.own()
+            .map_or(Ok(()), corrupt_states::write_states_again)
     }
 
-    /// Returns the size that these entries have in SST files, or will have after a flush. The
-    /// segment map knows that size; in a borrowed database, the entries have to be read.
-    pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        let Layout::Own(segments) = &self.records.layout else {
-            let low = keys::entry(group, indexes.start);
-            let high = keys::entry(group, indexes.end);
-            return self.scan_live_bytes(&low, Some(&high));
+    pub(crate) fn counters(&self) -> Counters {
+        let Parts { wal, flushes, .. } = self.parts();
+        let mut counters = Counters {
+            wal_syncs: wal.syncs(),
+            wal_bytes: wal.written_bytes(),
+            sync_marker_syncs: wal.marker_syncs(),
+            segments_sealed: flushes.switches(),
+            segments_moved: 0,
+            segments_dropped: 0,
         };
 
-        let map = segments.map.lock();
-        Ok(map.parts(group, indexes).map(|part| part.bytes).sum())
+        if let Some(own) = self.own() {
+            counters.segments_moved = own.moved_ssts.load(Ordering::Relaxed);
+            counters.segments_dropped = own.dropped_ssts.load(Ordering::Relaxed);
+        }
+        counters
+    }
+}
+
+/// # Disk space
+impl Db {
+    /// Returns the size of the WAL files, or 0 if they belong to the application.
+    pub(crate) fn wal_bytes(&self) -> Result<u64> {
+        self.own()
+            .map_or(Ok(0), |own| files_len(&own.wal_files.dir, "log"))
     }
 
-    /// Closes the database by dropping it, but returns the lock of the store's directory, so that
-    /// the caller keeps exclusive access. Returns `None` if the database held no such lock.
+    /// Compacts all SST files of a family of the application, and waits for the end.
+    pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
+        if let Some(own) = self.own()
+            && self.application_families().any(|name| name == family)
+        {
+            return compact_application(own, family);
+        }
+
+        let reason = format!(
+            "{family:?} is no column family of the application in a store that owns its \
+             database; pass a name from StoreOptions::column_families"
+        );
+        Err(Error::invalid("family", reason))
+    }
+
+    /// Runs the rounds of the reclaimer until the store is closed or poisoned.
+    fn reclaim(&self) {
+        let costs = &self.tombstone_costs;
+        match &self.kind {
+            Kind::Own(own) => Rounds::new(own, OwnChores::start(own), costs).run(),
+            Kind::Borrowed(borrowed) => Rounds::new(borrowed, NoChores, costs).run(),
+            Kind::ReadOnly(_) => {}
+        }
+    }
+
+    /// Ends a rewrite early. No write may follow, because this can also stop RocksDB's flushes.
+    fn cancel_rewrite(&self) {
+        self.parts().closing.cancel();
+        if let Some(own) = self.own() {
+            let wait = false;
+            own.parts.families.rocks.cancel_all_background_work(wait);
+        }
+    }
+}
+
+/// # Backups and the close
+impl Db {
+    /// Returns the last record of the sync marker, which tells a backup how far the writes are
+    /// durable.
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`]: the caller opened the database, so the store cannot copy it.
+    pub(crate) fn synced(&self) -> Result<MarkerRecord> {
+        Ok(self.own_for_backup()?.wal_files.marker.last())
+    }
+
+    /// Copies the database to the existing directory `dir`; see [`backup::checkpoint`].
+    pub(crate) fn checkpoint(&self, dir: &Path, synced: &MarkerRecord) -> Result<()> {
+        backup::checkpoint(self.own_for_backup()?, dir, synced)
+    }
+
+    fn own_for_backup(&self) -> Result<&Own> {
+        let reason = "the database is not the store's own; back it up with the tools of its owner, \
+                      together with the snapshot directory";
+        self.own().ok_or_else(|| Error::invalid("backup", reason))
+    }
+
+    /// Prepares the database for its close; see [`close::flush_for_close`].
+    pub(crate) fn flush_for_close(&self) -> Result<()> {
+        self.own().map_or(Ok(()), close::flush_for_close)
+    }
+
+    /// Closes the database, but returns the lock of the store's directory, so that the caller keeps
+    /// exclusive access. Returns `None` if the database held no such lock.
     #[cfg(feature = "tools")]
-    pub(crate) fn close(mut self) -> Option<Lock> {
-        self._locks._store.take()
+    pub(crate) fn close(self) -> Option<Lock> {
+        match self.kind {
+            Kind::Own(own) => own.close(),
+            Kind::Borrowed(_) | Kind::ReadOnly(_) => None,
+        }
     }
 }
 

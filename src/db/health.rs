@@ -30,9 +30,9 @@ use crate::config::{
     CorruptionCallback, CorruptionReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
     has_segments,
 };
-use crate::db::families::Families;
 use crate::db::health::suspensions::{Suspension, Suspensions};
-use crate::db::options::AutoCompactions;
+use crate::db::rocks::families::Families;
+use crate::db::rocks::options::AutoCompactions;
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 
 /// A column family with a corrupt SST file.
@@ -212,8 +212,7 @@ impl SstHealth {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
-        // Never switch compactions on in a borrowed database: its owner may want them off.
-        if self.families.is_borrowed() {
+        if !suspensions.can_end() {
             return;
         }
 

@@ -1,4 +1,5 @@
-//! Opens a store's own database.
+//! Opens a store's own database. [`adoption`] opens a borrowed one, and [`offline`] a store without
+//! its threads.
 //!
 //! RocksDB's recovery can silently drop corrupt data, and then deletes the files that would prove
 //! the loss. The store therefore reads RocksDB's files itself before it lets RocksDB recover.
@@ -25,10 +26,13 @@
 //! [`contents`] decides whether even those may be created. A store that the plan refuses therefore
 //! stays unchanged for a repair. After a crash in the third step, the next open makes a new plan.
 
+pub(crate) mod adoption;
 pub(crate) mod apply;
+pub(crate) mod assemble;
 pub(crate) mod checksums;
 pub(crate) mod contents;
 pub(crate) mod inspect;
+pub(crate) mod offline;
 pub(crate) mod plan;
 pub(crate) mod read_only;
 pub(crate) mod rocksdb_version;

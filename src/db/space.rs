@@ -1,4 +1,4 @@
-//! Disk space: which writes are accepted, and how the space of deleted data returns.
+//! Disk space: which writes are accepted.
 //!
 //! A write that runs out of space poisons the store, and freeing space can itself need some. The
 //! store therefore refuses large writes while there is still enough space to free more.
@@ -18,13 +18,13 @@
 //! - The *reserve file* is no reservation, but a real file that is deleted to free space in an
 //!   emergency ([`reserve`]).
 //! - *Dead* bytes belong to deleted or replaced records that are still in an SST file.
-//! - A *copy* writes live data again, so that its old SST files can be deleted. It is either a move
-//!   ([`steps`]) or a [`rewrite`].
+//! - A *copy* writes live data again, so that its old SST files can be deleted. It is either a
+//!   move or a rewrite.
 //!
 //! # Normal path
 //! A writer calls [`Space::admit`] before it queues a bulk write, and [`Space::release`] once
-//! RocksDB has the write. In the background, the [`reclaimer`] frees dead bytes in the order that
-//! [`plan`] chooses. [`application`] keeps the compactions of the application's families within the
+//! RocksDB has the write. In the background, the [reclaimer](super::reclaim) frees dead bytes.
+//! [`application`] keeps the compactions of the application's families within the
 //! free space.
 //!
 //! # Failures
@@ -33,41 +33,36 @@
 //! reserve file exists for that case.
 
 mod application;
-mod blobs;
-pub(crate) mod compactions;
+pub(crate) mod background;
 mod copy;
 pub(crate) mod deleter;
 pub(crate) mod disk;
 mod gate;
-mod plan;
-pub(crate) mod reclaimer;
 pub(crate) mod reserve;
-pub(crate) mod rewrite;
 pub(crate) mod rule;
-pub(crate) mod steps;
-pub(crate) mod tombstones;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 
-use crate::config::{
-    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, has_segments,
-};
-use crate::db::families::Families;
-use crate::db::space::compactions::Compactions;
-use crate::db::space::copy::ApplicationCopy;
-use crate::db::space::disk::{Disk, Probe, Reservation};
-use crate::db::space::gate::Gate;
-use crate::db::space::reserve::ReserveFile;
-pub(crate) use crate::db::space::rule::COMPACTION_BYTES_MAX;
-use crate::db::space::rule::{BulkWrite, Purpose};
-use crate::db::space::tombstones::TombstoneCosts;
+use self::background::BackgroundWork;
+use self::copy::ApplicationCopy;
+use self::deleter::Deleter;
+use self::disk::{Disk, Reservation};
+use self::gate::Gate;
+use self::reserve::ReserveFile;
+use self::rule::{BulkWrite, Purpose};
+use crate::config::has_segments;
+use crate::db::flushes::Flushes;
+use crate::db::health::SstHealth;
+use crate::db::rocks::families::Families;
+use crate::db::signals::closing::Closing;
+use crate::db::signals::mailbox::Mailbox;
 use crate::db::wal::Wal;
 use crate::error::{Error, Reason, Result};
+use crate::files::probe::{Probe, probe};
 use crate::snapshots::SnapshotDir;
 
 /// The bytes of writes that are accepted between two measurements of a disk with enough space.
@@ -89,8 +84,10 @@ pub(crate) const LARGE_DATA_BYTES: u64 = 1 << 20;
 ///    written.
 pub(crate) struct Space {
     families: Arc<Families>,
-    pub compactions: Arc<Compactions>,
-    pub tombstone_costs: TombstoneCosts,
+    health: Arc<SstHealth>,
+    wal: Arc<Wal>,
+    flushes: Arc<Flushes>,
+    background: Box<dyn BackgroundWork>,
     gate: Arc<Gate>,
     /// The reserve file next to the SST files, and then that of a separate WAL directory. A
     /// borrowed database has no reserve files.
@@ -138,9 +135,20 @@ enum Request {
 }
 
 /// The space of a running move or rewrite.
-struct CopyReservations {
-    for_wal: Reservation,
-    for_sst_files: Reservation,
+pub(crate) struct CopyReservations {
+    pub for_wal: Reservation,
+    pub for_sst_files: Reservation,
+}
+
+/// The parts of a database that its [`Space`] measures, waits for or wakes.
+pub(crate) struct Sources<'a> {
+    pub families: &'a Arc<Families>,
+    pub health: &'a Arc<SstHealth>,
+    pub wal: &'a Arc<Wal>,
+    pub wal_dir: &'a Path,
+    pub flushes: &'a Arc<Flushes>,
+    pub mailbox: &'a Arc<Mailbox>,
+    pub closing: &'a Arc<Closing>,
 }
 
 impl PermanentReservations {
@@ -156,19 +164,21 @@ impl PermanentReservations {
 impl Space {
     /// Creates the accounting with empty reservations. [`start`](Self::start) completes it.
     pub(crate) fn new(
-        families: &Arc<Families>,
-        wal: &Wal,
+        sources: Sources<'_>,
+        background: Box<dyn BackgroundWork>,
         reserve_files: Vec<ReserveFile>,
     ) -> Self {
+        let families = sources.families;
         let segment_bytes_min = rule::segment_bytes_min(families.memtable_bytes_max());
         let gate = Gate {
             sst_disk: Disk::of(families.path()),
-            wal_disk: Disk::of(wal.wals_dir().unwrap_or(families.path())),
+            wal_disk: Disk::of(sources.wal_dir),
             snapshots: Default::default(),
             segment_bytes: segment_bytes_min.into(),
             segment_bytes_min,
             application_copy: AtomicU64::new(0),
-            compactions: Arc::clone(&wal.compactions),
+            mailbox: Arc::clone(sources.mailbox),
+            closing: Arc::clone(sources.closing),
             deleter: Default::default(),
         };
 
@@ -183,12 +193,14 @@ impl Space {
 
         Space {
             families: Arc::clone(families),
-            compactions: Arc::clone(&wal.compactions),
+            health: Arc::clone(sources.health),
+            wal: Arc::clone(sources.wal),
+            flushes: Arc::clone(sources.flushes),
+            background,
             decision_lock: Mutex::default(),
             for_application: ApplicationCopy::new(gate.sst_disk.empty_reservation()).into(),
             gate: Arc::new(gate),
             reserve_files,
-            tombstone_costs: TombstoneCosts::default(),
             queued: AtomicU64::new(0),
             window: AtomicU64::new(0),
             permanent: permanent.into(),
@@ -198,7 +210,7 @@ impl Space {
     /// Makes writes of snapshot files obey the admission rule, takes the first measurement, and
     /// creates the reserve files. A reserve file that does not fit only causes a warning. This is
     /// not called if a tool has opened the database.
-    pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
+    pub(crate) fn start(&self, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.gate.clone());
         self.gate
             .snapshots
@@ -207,7 +219,7 @@ impl Space {
         // The listing records the size of the largest SST file, on which the margins depend.
         self.sst_files()?;
 
-        self.restore_reserve_files(wal);
+        self.restore_reserve_files();
         if self.reserve_files.iter().any(ReserveFile::has_wrong_size) {
             log::warn!(
                 "the store in {} has no space for its reserve file; compact the logs or free disk space",
@@ -224,13 +236,13 @@ impl Space {
     /// # Errors
     /// As [`Disk::reserve`] and [`Wal::check_poison`].
     #[inline]
-    pub(crate) fn admit(&self, wal: &Wal, write: BulkWrite, bytes: u64) -> Result<()> {
+    pub(crate) fn admit(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         if self.take_from_window(bytes) {
             return Ok(());
         }
 
         self.gate.retry(Purpose::Write(write), || {
-            wal.check_poison()?;
+            self.wal.check_poison()?;
             self.decide(write, bytes, Request::Admit)
         })
     }
@@ -260,27 +272,27 @@ impl Space {
     /// # Errors
     /// As [`Disk::reserve`] and [`Wal::check_poison`].
     #[cold]
-    pub(crate) fn check_admitted(&self, wal: &Wal) -> Result<()> {
-        wal.check_poison()?;
+    pub(crate) fn check_admitted(&self) -> Result<()> {
+        self.wal.check_poison()?;
         self.refresh();
 
         // The reservations include the queued writes and their flush, but not the compaction that
         // copies them afterwards.
         let gate = &self.gate;
         let queued_bytes = self.queued.load(Ordering::SeqCst);
-        let further_sst_bytes = queued_bytes + self.borrowed_background_bytes();
+        let further_sst_bytes =
+            queued_bytes + self.background.unreserved_bytes(self.segment_bytes());
         let further_wal_bytes = 0;
 
         gate.check(&gate.sst_disk, Purpose::Reclaim, further_sst_bytes)
             .and_then(|()| gate.check(&gate.wal_disk, Purpose::Reclaim, further_wal_bytes))
-            .inspect_err(|_| self.compactions.request_space())
+            .inspect_err(|_| self.gate.mailbox.request_space())
     }
 
     /// Waits until all admitted writes [fit](Self::check_admitted). Fails if the reclaimer cannot
     /// free enough space within a few seconds.
-    pub(crate) fn wait_until_admitted_fit(&self, wal: &Wal) -> Result<()> {
-        self.gate
-            .retry(Purpose::Reclaim, || self.check_admitted(wal))
+    pub(crate) fn wait_until_admitted_fit(&self) -> Result<()> {
+        self.gate.retry(Purpose::Reclaim, || self.check_admitted())
     }
 
     /// Subtracts `bytes` from the window. Returns false, without a change, if the window is too
@@ -304,7 +316,7 @@ impl Space {
     /// reclaimer. The check does not wait for it.
     pub(crate) fn check(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.check_once(write, bytes)
-            .inspect_err(|_| self.compactions.request_space())
+            .inspect_err(|_| self.gate.mailbox.request_space())
     }
 
     /// Waits until a write would be accepted, without admitting it. Fails if the reclaimer cannot
@@ -356,24 +368,19 @@ impl Space {
         // one, even fewer writes fit until the space of its file returns.
         self.release_deleted_files();
 
-        let last_round = self.finished_rounds() + ROUNDS;
-        self.compactions.request_space();
+        let last_round = self.gate.mailbox.rounds_for_space() + ROUNDS;
+        self.gate.mailbox.request_space();
         last_round
     }
 
     /// Returns whether the reclaimer has finished `round`. Otherwise asks for the next round,
     /// because only requested ones count.
     pub(crate) fn poll_reclaim(&self, round: u64) -> bool {
-        if self.finished_rounds() < round {
-            self.compactions.request_space();
+        if self.gate.mailbox.rounds_for_space() < round {
+            self.gate.mailbox.request_space();
             return false;
         }
         !self.is_compacting_application()
-    }
-
-    fn finished_rounds(&self) -> u64 {
-        let rounds = &self.compactions.rounds_for_refused_writes;
-        rounds.load(Ordering::SeqCst)
     }
 
     /// Checks that the last refused write would fit now. Without such a write, checks that entries
@@ -436,8 +443,7 @@ impl Space {
 
     /// Reserves the space that a write takes in the WAL and later in an SST file.
     ///
-    /// Always succeeds in a borrowed database. Its owner decides when it is flushed, so the store
-    /// could not free the space that a refused write waits for.
+    /// Always succeeds unless the store [refuses entries](Self::refuses_entries).
     fn reserve_for_write(
         &self,
         permanent: &PermanentReservations,
@@ -448,7 +454,7 @@ impl Space {
         let purpose = Purpose::Write(write);
         let segment = self.segment_bytes_after(permanent, bytes);
 
-        let bytes_by_disk = if self.families.is_borrowed() {
+        let bytes_by_disk = if !self.refuses_entries() {
             vec![]
         } else if gate.wal_disk.is_same(&gate.sst_disk) {
             vec![(&gate.sst_disk, bytes.saturating_mul(2))]
@@ -462,7 +468,7 @@ impl Space {
     }
 
     /// Makes a new [measurement](Self::measure) without keeping its lock.
-    fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         drop(self.measure());
     }
 
@@ -478,7 +484,7 @@ impl Space {
         // Read the queue before the memtables (invariant 1).
         let queued_bytes = self.queued.load(Ordering::SeqCst);
         let memtable_bytes = self.families.uncounted_bytes() + self.families.memtable_bytes();
-        permanent.background_bytes = memtable_bytes + self.store_compaction_bytes();
+        permanent.background_bytes = memtable_bytes + self.background.compaction_bytes();
         permanent.cover(queued_bytes);
         self.measure_application_copy(&mut self.for_application.lock());
 
@@ -491,53 +497,6 @@ impl Space {
             .segment_bytes
             .store(permanent.largest_sst_file, Ordering::Relaxed);
         permanent
-    }
-
-    /// Estimates the space that RocksDB may need to compact the store's families.
-    fn store_compaction_bytes(&self) -> u64 {
-        if self.families.is_borrowed() {
-            return 0;
-        }
-
-        let size = |family, property| self.families.property(family, property).unwrap_or(0);
-
-        // RocksDB merges all SST files of the raft family. The memtables count too, because their
-        // flush adds such a file.
-        let raft_bytes = size(RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES)
-            + size(RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
-
-        // RocksDB also merges the SST files of the states.
-        let state_bytes = size(STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
-
-        // RocksDB merges a new SST file of group 0 only if a truncation of the log has made it
-        // overlap an older file. Only the new file is counted.
-        let group_zero_bytes = size(GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES);
-
-        // A larger compaction runs in parts, and deletes its inputs after each part.
-        (raft_bytes + state_bytes + group_zero_bytes).min(COMPACTION_BYTES_MAX)
-    }
-
-    /// Estimates the space for the flushes and compactions of a borrowed database that no
-    /// reservation covers. The store cannot pause these compactions, and one that fills the disk
-    /// makes a write of the WAL fail.
-    fn borrowed_background_bytes(&self) -> u64 {
-        let families = &self.families;
-        if !families.is_borrowed() {
-            return 0;
-        }
-
-        let mut flush_bytes = 0;
-        let mut compaction_bytes = families.family_bytes(&families.raft_family);
-        for family in families.other_names() {
-            let memtable_bytes = families.property(family, CUR_SIZE_ALL_MEM_TABLES);
-            flush_bytes += memtable_bytes.unwrap_or(0);
-            compaction_bytes += families.family_bytes(family);
-        }
-
-        // A flush begins a new WAL while the old one exists, and RocksDB allocates about a memtable
-        // for it at once.
-        let next_wal_bytes = self.gate.segment_bytes.load(Ordering::Relaxed);
-        flush_bytes + next_wal_bytes + compaction_bytes.min(COMPACTION_BYTES_MAX)
     }
 
     /// Returns the segment size on which the margins are based once a write of `bytes` is accepted.
@@ -554,7 +513,7 @@ impl Space {
 
     /// Lists the SST files of the entries. Also stores the size of the largest in
     /// `largest_sst_file`, from which the next measurement derives the margins.
-    fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
+    pub(crate) fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
         let mut files = self.families.live_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
 
@@ -579,21 +538,32 @@ impl Space {
                 .is_err()
     }
 
+    /// Returns whether writes that do not fit are refused, and wait for the reclaimer.
+    pub(crate) fn refuses_entries(&self) -> bool {
+        self.background.can_make_room()
+    }
+
+    /// Returns the segment size on which the margins were last based.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.gate.segment_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the queue of the large deleted files whose space is freed in parts.
+    pub(crate) fn deleter(&self) -> &Deleter {
+        &self.gate.deleter
+    }
+
+    /// Deletes the reserve file next to the SST files, unless more than `bytes` are free there.
+    pub(crate) fn release_reserve_for(&self, bytes: u64) -> Result<()> {
+        match self.reserve_files.first() {
+            Some(reserve_file) => reserve_file.release_for(bytes),
+            None => Ok(()),
+        }
+    }
+
     /// Frees the space of deleted files at once, or as soon as their last reader closes them.
     pub(crate) fn release_deleted_files(&self) {
         self.gate.deleter.release();
-    }
-
-    /// Stops accounting for the rewrite of an application's family, which has ended.
-    fn end_application_rewrite(&self) {
-        self.set_application_rewrite(0);
-    }
-
-    /// Accounts for a running rewrite of an application's family, whose output has up to `bytes`.
-    fn set_application_rewrite(&self, bytes: u64) {
-        let mut running = self.for_application.lock();
-        running.rewrite_bytes = bytes;
-        self.measure_application_copy(&mut running);
     }
 
     /// Reserves the space of a backup in an existing directory. It may use the margin, because a
@@ -619,33 +589,30 @@ impl Space {
 
     /// Reserves the space for a compaction, which writes `bytes` to SST files and nothing to the
     /// WAL.
-    fn reserve_for_compaction(
+    pub(crate) fn reserve_for_compaction(
         &self,
-        wal: &Wal,
         purpose: Purpose,
         bytes: u64,
     ) -> Result<CopyReservations> {
         let wal_bytes = 0;
-        self.reserve_for_copy(wal, purpose, bytes, wal_bytes)
+        self.reserve_for_copy(purpose, bytes, wal_bytes)
     }
 
     /// Reserves the space for a move of `bytes` of entries. They are written twice: to the WAL, and
     /// by the next flush to an SST file.
-    fn reserve_for_move(
+    pub(crate) fn reserve_for_move(
         &self,
-        wal: &Wal,
         purpose: Purpose,
         bytes: u64,
     ) -> Result<CopyReservations> {
         let wal_bytes = bytes;
-        self.reserve_for_copy(wal, purpose, bytes, wal_bytes)
+        self.reserve_for_copy(purpose, bytes, wal_bytes)
     }
 
     /// Reserves the space for a move or a compaction that writes `bytes` to SST files and
     /// `wal_bytes` to the WAL.
     fn reserve_for_copy(
         &self,
-        wal: &Wal,
         purpose: Purpose,
         bytes: u64,
         wal_bytes: u64,
@@ -661,10 +628,10 @@ impl Space {
         // Writes wait meanwhile, because this probe can exhaust a quota. A small copy risks no more
         // than a flush and skips the probe, unless a missing reserve file hints at a quota.
         if self.lacks_reserve_file() || bytes > self.families.memtable_bytes_max() {
-            let _no_writes = wal.lock_after_flush();
+            let _no_writes = self.flushes.lock_after_flush();
             let path = self.families.path();
             let needed = bytes + wal_bytes + rule::METADATA_BYTES;
-            if let Probe::TooFull { free } = disk::probe(path, needed) {
+            if let Probe::TooFull { free } = probe(path, needed) {
                 let path = path.to_owned();
                 return Err(Error(Reason::NoSpace { path, needed, free }));
             }
@@ -682,7 +649,7 @@ impl Space {
 
     /// Returns whether the reserve file next to the SST files does not have its configured size,
     /// usually for lack of space.
-    fn lacks_reserve_file(&self) -> bool {
+    pub(crate) fn lacks_reserve_file(&self) -> bool {
         // Only `start` sets `gate.snapshots`, and a tool does not call it. Ignore the reserve
         // file in that case, because a tool does not know the configured size.
         let is_started = self.gate.snapshots.get().is_some();
@@ -696,13 +663,13 @@ impl Space {
     /// Creates the missing reserve files that the admission rule accepts. Returns false if an
     /// attempt has failed, for example at a quota. Writes wait meanwhile, because an attempt can
     /// exhaust a quota for a moment.
-    fn restore_reserve_files(&self, wal: &Wal) -> bool {
+    pub(crate) fn restore_reserve_files(&self) -> bool {
         self.refresh();
 
         let mut has_succeeded = true;
         for reserve_file in &self.reserve_files {
             if reserve_file.should_restore(&self.gate) {
-                let _no_writes = wal.lock_after_flush();
+                let _no_writes = self.flushes.lock_after_flush();
                 has_succeeded &= reserve_file.restore(&self.gate);
             }
         }

@@ -118,3 +118,13 @@ fn check_removal(path: &Path, result: io::Result<()>) -> Result<()> {
         _ => Ok(()),
     }
 }
+
+/// Shortens a file to `len` bytes, and syncs it.
+pub(crate) fn cut_file(path: &Path, len: u64) -> Result<()> {
+    let cut = || {
+        let file = File::options().write(true).open(path)?;
+        file.set_len(len)?;
+        file.sync_all()
+    };
+    cut().map_err(|e| Error::io("cut", path, e))
+}

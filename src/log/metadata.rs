@@ -5,9 +5,9 @@
 use std::ops::ControlFlow;
 
 use crate::db::Db;
-use crate::db::records::check_len;
 use crate::error::{CorruptionKind, Result};
 use crate::format::keys;
+use crate::format::limits::check_len;
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 
@@ -23,17 +23,14 @@ pub(crate) fn encode(
     check_len("name", key.len())?;
 
     match value {
-        Some(value) => {
-            db.records
-                .put_record(changes, &key, &record::encode_metadata(group, name, value))
-        }
-        None => db.records.delete_record(changes, &key),
+        Some(value) => db.put_record(changes, &key, &record::encode_metadata(group, name, value)),
+        None => db.delete_record(changes, &key),
     }
 }
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let Some(bytes) = db.records.record(&keys::metadata(group, name))? else {
+    let Some(bytes) = db.record(&keys::metadata(group, name))? else {
         return Ok(None);
     };
     Ok(Some(decode(group, name, &bytes)?.to_vec()))
@@ -51,7 +48,7 @@ pub(crate) fn scan(
     // The first key of the range ends with `prefix`, so that is where the name begins in each key.
     let name_start = range.start.len() - prefix.len();
 
-    db.records.scan_metadata(&range, |key, bytes| {
+    db.scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
         Ok(ControlFlow::Continue(()))

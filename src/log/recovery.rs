@@ -107,7 +107,7 @@ fn terms_before_scan(
         Depth::Full => false,
         // The SST files have matched their checksums, so it is enough that the segment map lists
         // every applied entry.
-        Depth::AfterChecksums => db.has_extents(group, first_index..applied + 1),
+        Depth::AfterChecksums => db.lists_entries(group, first_index..applied + 1),
         Depth::Quick => true,
     };
     if skips_applied {
@@ -270,7 +270,7 @@ fn corrupt_state(
 
 /// Reads and verifies a state record. Returns `None` if the group does not have it.
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
-    let Some(bytes) = db.records.meta(group, R::META)? else {
+    let Some(bytes) = db.meta(group, R::META)? else {
         return Ok(None);
     };
 
@@ -326,18 +326,17 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     };
 
     for meta in Meta::STATES {
-        if db.records.meta(group, meta)?.is_some() {
+        if db.meta(group, meta)?.is_some() {
             return Err(lost_first_index(&keys::meta(group, meta)));
         }
     }
 
     // Both scans must find nothing, so each fails at its first key.
     let group_keys = keys::group_range(group);
-    let records = &db.records;
-    let _ = records.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
+    let _ = db.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
         Err(lost_first_index(key))
     })?;
-    let _ = records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
+    let _ = db.scan_stored_entries(group, 0..u64::MAX, |index, _| {
         Err(lost_first_index(&keys::entry(group, index)))
     })?;
     Ok(())
@@ -406,11 +405,9 @@ fn scan_log(
     loop {
         // Scan beyond the last index too, where any entry is corruption.
         let remaining_indexes = scan.terms.last() + 1..u64::MAX;
-        let result = db
-            .records
-            .scan_stored_entries(group, remaining_indexes, |index, value| {
-                scan.visit(index, value)
-            });
+        let result = db.scan_stored_entries(group, remaining_indexes, |index, value| {
+            scan.visit(index, value)
+        });
         match result {
             Ok(_) => break,
             Err(e) if is_unreadable(&e) && scan.terms.last() < last.last_index => {
@@ -509,7 +506,7 @@ fn is_unreadable(error: &Error) -> bool {
 
 /// Returns the unverified record of an entry, or `None` if it is missing.
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-    let read = db.records.entry(group, index);
+    let read = db.entry(group, index);
     read.map_err(|e| e.located(group, index))
 }
 

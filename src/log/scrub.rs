@@ -38,10 +38,10 @@ use prost::Message;
 
 use crate::config::ScrubPolicy;
 use crate::db::Db;
-use crate::db::health::scrub::ScrubPosition;
+use crate::db::ScrubPosition;
 use crate::error::{Error, Result};
 use crate::files::page_cache::forget_cached_pages;
-use crate::format::keys::{self, Key};
+use crate::format::keys;
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::corruption::LogCheck;
 use crate::log::recovery;
@@ -282,7 +282,7 @@ impl ScrubWorker {
 
         // Corruption that the store knows at its open counts as confirmed. The status describes
         // only one of the corrupt families.
-        let known_corruption = db.health.corruption().pop();
+        let known_corruption = db.corrupt_families().pop();
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
@@ -290,7 +290,7 @@ impl ScrubWorker {
         }));
 
         ScrubWorker {
-            seen_findings: db.health.findings(),
+            seen_findings: db.corruption_findings(),
             db,
             snapshots: snapshots.to_owned(),
             next_log,
@@ -323,15 +323,15 @@ impl ScrubWorker {
 
             // A request always begins a new urgent pass. Corruption that a read has found begins
             // one only if none is running, and no corruption is confirmed yet (invariant 2).
-            let has_unconfirmed_finding =
-                !self.has_confirmed_corruption() && self.db.health.findings() != self.seen_findings;
+            let has_unconfirmed_finding = !self.has_confirmed_corruption()
+                && self.db.corruption_findings() != self.seen_findings;
             if is_requested || (has_unconfirmed_finding && !self.is_urgent) {
                 self.begin_urgent_pass();
             } else if !pause.is_zero() {
                 continue;
             }
 
-            if self.db.wal.check_poison().is_err() {
+            if self.db.check_poison().is_err() {
                 // After a failed write, the records may differ from the state in memory, which a
                 // check would mistake for corruption.
                 break;
@@ -352,7 +352,7 @@ impl ScrubWorker {
         self.position = PassPosition::default();
         self.check = None;
         self.is_urgent = true;
-        self.seen_findings = self.db.health.findings();
+        self.seen_findings = self.db.corruption_findings();
     }
 
     /// Reads one step, and returns the pause after it.
@@ -391,7 +391,7 @@ impl ScrubWorker {
                 let is_second_failure = self.record_failure();
                 if !self.has_confirmed_corruption() && !is_second_failure {
                     // Make the second read come from the disk (invariant 1).
-                    forget_cached_pages(self.db.families.path());
+                    forget_cached_pages(self.db.path());
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
@@ -488,10 +488,7 @@ impl ScrubWorker {
     /// Reads one step of the SST files. After the last file, the position is the first group.
     fn read_ssts(&mut self) -> Result<()> {
         let PassPosition { family, key, .. } = self.position.clone();
-        let next = self
-            .db
-            .health
-            .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
+        let next = self.db.scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
 
         // Only a pass that was resumed among the groups waits for a group to be opened.
         self.awaits_group_until = None;
@@ -511,7 +508,7 @@ impl ScrubWorker {
     /// Returns `next` if it lies within the horizon, and otherwise the position after that log or
     /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
-        let group = self.borrowed_log_at(&next);
+        let group = self.db.log_growing_at(&next);
 
         // Keep the horizon until the pass enters another log or family.
         let horizon = match self.horizon.take() {
@@ -532,29 +529,13 @@ impl ScrubWorker {
         next
     }
 
-    /// Returns the group whose entries lie at `position` in a borrowed database.
-    ///
-    /// Such a database sorts the entries by group. Each log grows at the end of its own key range,
-    /// and so needs its own horizon. In the store's own database, one per family is enough.
-    fn borrowed_log_at(&self, position: &ScrubPosition) -> Option<u64> {
-        let families = &self.db.families;
-        if !families.is_borrowed() || position.family != families.raft_family() {
-            return None;
-        }
-
-        match keys::parse(&position.key) {
-            Some(Key::Entry(group, _)) => Some(group),
-            _ => None,
-        }
-    }
-
     /// Returns the current end of the log of `group`. Without a group, returns the end of the SST
     /// files of `family`.
     fn current_horizon(&self, family: &str, group: Option<u64>) -> Horizon {
         let last_key = match group {
             Some(group) => recovery::stored_range(&self.db, group)
                 .map(|indexes| keys::entry(group, indexes.end)),
-            None => self.db.families.last_sst_key(family),
+            None => self.db.last_sst_key(family),
         };
         Horizon {
             family: family.to_owned(),
@@ -583,8 +564,7 @@ impl ScrubWorker {
         // the position on. If there is none, skip all remaining SST files.
         let corrupt_families = self
             .db
-            .health
-            .corruption()
+            .corrupt_families()
             .into_iter()
             .map(|corruption| corruption.family);
         let failed_family = corrupt_families
@@ -646,7 +626,7 @@ impl ScrubWorker {
         let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors(first_log, log_after);
 
-        self.db.health.corruption().is_empty() && logs.all(|log| log.corruption().is_none())
+        self.db.corrupt_families().is_empty() && logs.all(|log| log.corruption().is_none())
     }
 
     /// Tries to save the position. A failure is only logged: at worst, a restart repeats reads.
@@ -662,6 +642,7 @@ impl ScrubWorker {
 mod tests {
     use super::*;
     use crate::config::StoreOptions;
+    use crate::db::open::apply::open_or_create;
     use crate::format::write_batch::BatchEncoder;
 
     /// The pauses must keep the scrub at its rate, also if steps read far more than `STEP_BYTES`.
@@ -669,7 +650,8 @@ mod tests {
     fn pauses_cover_all_bytes_that_a_pass_reads() {
         const RATE: u64 = 1 << 20;
         let dir = raft_rocks_testkit::scratch().unwrap();
-        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        let db =
+            open_or_create(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
 
         // Fill 40 segments, each with one entry for each of two groups. The size of the entries
         // doubles from 1 KiB to 1 MiB, and then begins again.
@@ -677,12 +659,11 @@ mod tests {
             let mut changes = BatchEncoder::default();
             let record = vec![7; 1 << (10 + sst % 11)];
             for group in 0..2 {
-                db.records
-                    .put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
+                db.put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
                     .unwrap();
             }
             db.write(&[changes.finish()]).unwrap();
-            db.wal.seal().unwrap();
+            db.seal().unwrap();
         }
 
         // Scrub the SST files, and add up the pauses instead of making them.

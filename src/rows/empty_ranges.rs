@@ -10,7 +10,7 @@ use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use parking_lot::Mutex;
 use rocksdb::Direction;
 
-use crate::db::records::application::{KeyRange, successor};
+use super::ranges::{KeyRange, successor};
 
 /// The most memory for the ranges of a family. It holds about 15,000 ranges with short keys.
 const BYTES_MAX: usize = 2 << 20;

@@ -6,16 +6,16 @@ use parking_lot::Mutex;
 use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
 
 use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
+use super::ranges::KeyRange;
 use super::scan::{Scan, ScanSource};
-use crate::db::Db;
-use crate::db::records::application::KeyRange;
+use super::source::{RowSource, readable_family};
 use crate::error::Result;
 pub use crate::rows::scan::Row;
 
 /// Reads the application's column families; see
 /// [`RaftStore::database`](crate::RaftStore::database). Nothing can be written through it.
 pub struct DatabaseReader<'a> {
-    db: &'a Db,
+    db: &'a dyn RowSource,
     /// `None` if each read sees the newest state.
     snapshot: Option<Snapshot<'a>>,
     /// Only the reader of a family's owner has a cache.
@@ -23,7 +23,7 @@ pub struct DatabaseReader<'a> {
 }
 
 impl<'a> DatabaseReader<'a> {
-    pub(crate) fn new(db: &'a Db) -> Self {
+    pub(crate) fn new(db: &'a dyn RowSource) -> Self {
         DatabaseReader {
             db,
             snapshot: None,
@@ -32,7 +32,7 @@ impl<'a> DatabaseReader<'a> {
     }
 
     /// Returns a reader whose scans use and extend `cache`.
-    pub(crate) fn with_cache(db: &'a Db, cache: &'a EmptyRangeCache) -> Self {
+    pub(crate) fn with_cache(db: &'a dyn RowSource, cache: &'a EmptyRangeCache) -> Self {
         DatabaseReader {
             db,
             snapshot: None,
@@ -42,7 +42,7 @@ impl<'a> DatabaseReader<'a> {
 
     /// Returns the directory of the RocksDB database.
     pub fn path(&self) -> &'a Path {
-        self.db.families.path()
+        self.db.rocks().path()
     }
 
     /// Returns a reader of the present state, without later writes. RocksDB keeps replaced values
@@ -50,7 +50,7 @@ impl<'a> DatabaseReader<'a> {
     pub fn pinned(&self) -> DatabaseReader<'a> {
         DatabaseReader {
             db: self.db,
-            snapshot: Some(self.db.families.rocks.snapshot()),
+            snapshot: Some(self.db.rocks().snapshot()),
             cache: None,
         }
     }
@@ -62,13 +62,9 @@ impl<'a> DatabaseReader<'a> {
     /// family. [`ErrorKind::Failed`](crate::ErrorKind::Failed),
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the value cannot be read.
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let handle = self.db.records.application_family(family)?;
-        let value = self
-            .db
-            .families
-            .rocks
-            .get_cf_opt(&handle, key, &self.options());
-        value.map_err(|e| self.db.health.read_failed(family, e))
+        let handle = readable_family(self.db, family)?;
+        let value = self.db.rocks().get_cf_opt(&handle, key, &self.options());
+        value.map_err(|e| self.db.read_failed(family, e))
     }
 
     /// Returns the rows whose keys are in `range`, in the order of their keys: `..`, `low..high`,
@@ -139,16 +135,15 @@ impl<'a> DatabaseReader<'a> {
         options.set_total_order_seek(true);
         options.fill_cache(false);
         options.set_readahead_size(READAHEAD_LEN);
-        let handle = self.db.records.application_family(family)?;
-        let mut rows = self.db.families.rocks.raw_iterator_cf_opt(&handle, options);
+        let handle = readable_family(self.db, family)?;
+        let mut rows = self.db.rocks().raw_iterator_cf_opt(&handle, options);
 
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             visit(key, value)?;
             rows.next();
         }
-        rows.status()
-            .map_err(|e| self.db.health.read_failed(family, e))
+        rows.status().map_err(|e| self.db.read_failed(family, e))
     }
 
     fn options(&self) -> ReadOptions {

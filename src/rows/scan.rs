@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use rocksdb::{DBRawIterator, Direction, ErrorKind, ReadOptions, Snapshot};
 
 use super::empty_ranges::EmptyRanges;
-use crate::db::Db;
-use crate::db::records::application::{KeyRange, successor};
-use crate::db::space::tombstones::IteratorCounters;
+use super::ranges::{KeyRange, successor};
+use super::source::{RowSource, readable_family};
+use super::tombstones::{IteratorCounters, costly_tombstones};
 use crate::error::Result;
 
 /// The number of tombstones and replaced values at which a search is cheaper than more steps.
@@ -25,7 +25,7 @@ pub type Row = (Box<[u8]>, Box<[u8]>);
 
 /// The column family that a [`Scan`] reads, and the way in which its reader sees that family.
 pub(super) struct ScanSource<'a, 'f> {
-    pub db: &'a Db,
+    pub db: &'a dyn RowSource,
     pub family: &'f str,
     /// The state that a pinned reader sees, or `None` for the newest state.
     pub snapshot: Option<&'a Snapshot<'a>>,
@@ -119,7 +119,7 @@ impl<'a, 'f> Scan<'a, 'f> {
                 Some(ranges) if e.kind() == ErrorKind::Incomplete => {
                     self.search(&mut ranges.lock())
                 }
-                _ => Err(self.source.db.health.read_failed(self.source.family, e)),
+                _ => Err(self.source.db.read_failed(self.source.family, e)),
             },
         }
     }
@@ -170,7 +170,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
 
         let iterator = self.seek(self.open(keys, UNLIMITED_SKIPS)?);
-        current_row(&iterator).map_err(|e| self.source.db.health.read_failed(self.source.family, e))
+        current_row(&iterator).map_err(|e| self.source.db.read_failed(self.source.family, e))
     }
 
     /// Returns the parts of `keys` that the scan meets before and after an overlapping range.
@@ -218,8 +218,8 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
 
         let ScanSource { db, family, .. } = self.source;
-        let handle = db.records.application_family(family)?;
-        Ok(db.families.rocks.raw_iterator_cf_opt(&handle, options))
+        let handle = readable_family(db, family)?;
+        Ok(db.rocks().raw_iterator_cf_opt(&handle, options))
     }
 
     /// Moves the iterator to its first row in the direction of the scan.
@@ -258,12 +258,10 @@ impl Iterator for Scan<'_, '_> {
 impl Drop for Scan<'_, '_> {
     /// Reports the passed tombstones, so that the store can compact a family whose scans they slow.
     fn drop(&mut self) {
-        let costs = &self.source.db.space.tombstone_costs;
-        costs.add_scan(
-            self.source.family,
-            self.passed_tombstones,
-            self.returned_rows,
-        );
+        let cost = costly_tombstones(self.passed_tombstones, self.returned_rows);
+        if cost > 0 {
+            self.source.db.report_slow_scan(self.source.family, cost);
+        }
     }
 }
 

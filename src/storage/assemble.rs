@@ -9,8 +9,8 @@ use super::{CloseEvent, Group, RaftStore, StoreInner};
 use crate::commit::GroupCommit;
 use crate::config::StoreOptions;
 use crate::db::Db;
-use crate::db::build_warnings;
-use crate::db::space::reclaimer::Reclaimer;
+use crate::db::Reclaimer;
+use crate::db::rocks::build_warnings;
 use crate::error::Result;
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::recovery;
@@ -26,22 +26,18 @@ impl RaftStore {
         mut snapshots: SnapshotDir,
         options: StoreOptions,
     ) -> Result<Self> {
-        build_warnings::log_once(db.families.path());
+        build_warnings::log_once(db.path());
 
         // Delete the snapshot files of groups that have no record at all. A corrupt group can be
         // missing from the list although it has records, and keeps its files.
-        let stored_groups = db.records.groups()?;
+        let stored_groups = db.groups()?;
         let is_absent = |group| {
             stored_groups.binary_search(&group).is_err()
                 && recovery::check_absent(&db, group).is_ok()
         };
         snapshots.load(|group, _| is_absent(group))?;
 
-        // The store is poisoned if its snapshot directory disappears.
-        db.wal.presence.watch(snapshots.path().to_owned());
-
-        // Subject snapshot files to the checks of free disk space, and create the reserve files.
-        db.space.start(&db.wal, &mut snapshots)?;
+        db.start(&mut snapshots)?;
 
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
@@ -58,7 +54,7 @@ impl RaftStore {
             fetcher: Mutex::new(None),
             reclaimer: Reclaimer::start(Arc::clone(&db))?,
             _close_event: CloseEvent {
-                database: db.families.path().to_owned(),
+                database: db.path().to_owned(),
             },
             db,
             commits: Arc::new(commits),
@@ -85,6 +81,7 @@ mod tests {
     use raft::eraftpb::{ConfState, Entry};
 
     use super::*;
+    use crate::db::open::apply::open_or_create;
     use crate::error::{Error, Reason};
     use crate::files::paths::default_snapshot_dir;
 
@@ -111,8 +108,8 @@ mod tests {
         drop((group, store));
 
         // Open the store again step by step, to make its sync marker unwritable before it starts.
-        let mut db = Db::open(dir, &options).unwrap();
-        db.wal.break_sync_marker(dir);
+        let db = open_or_create(dir, &options).unwrap();
+        db.break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
         RaftStore::start(db, snapshots, options).unwrap()
     }

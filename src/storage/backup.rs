@@ -18,8 +18,9 @@ use self::report::BackupReport;
 use super::RaftStore;
 use crate::commit::demand::SyncNeed;
 use crate::db::Db;
-use crate::db::offline;
+use crate::db::open::apply::open_checkpoint;
 use crate::db::open::contents::{check_destination, classify};
+use crate::db::open::offline;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
@@ -44,7 +45,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading
     /// failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
-        self.inner.db.records.store_id()
+        self.inner.db.store_id()
     }
 
     /// Copies the open store to `dir`, which must be missing or empty: the database with the
@@ -108,11 +109,11 @@ impl RaftStore {
     fn create_backup(&self, dir: &Path) -> Result<BackupReport> {
         // Only a store with its own database can be backed up. `synced` reads the sync marker, and
         // so fails for a database that the application has opened.
-        self.inner.db.wal.synced()?;
+        self.inner.db.synced()?;
         check_destination("backup", dir)?;
 
         create_whole(dir, "backup", |partial| {
-            let database = self.inner.db.families.path();
+            let database = self.inner.db.path();
             let snapshots = self.inner.snapshots.path();
             self.copy_to(partial)
                 .and_then(|()| complete_backup(partial))
@@ -193,7 +194,7 @@ impl RaftStore {
         // Files that can be hard-linked take no space. Try that with a file that each of the two
         // directories always has.
         let mut copied_bytes = 0;
-        if !can_link(&self.inner.db.families.path().join("CURRENT"), dir)? {
+        if !can_link(&self.inner.db.path().join("CURRENT"), dir)? {
             copied_bytes += usage.log_bytes + usage.application_bytes;
         }
         if !can_link(&self.inner.snapshots.path().join(LOCK_FILE), dir)? {
@@ -202,9 +203,9 @@ impl RaftStore {
 
         // Check that the WALs fit too, but set no space aside for them yet. They may still grow, so
         // each WAL gets its own reservation when it is copied.
-        let space = &self.inner.db.space;
-        drop(space.reserve_for_backup(dir, copied_bytes + usage.wal_bytes)?);
-        space.reserve_for_backup(dir, copied_bytes)
+        let db = &self.inner.db;
+        drop(db.reserve_for_backup(dir, copied_bytes + usage.wal_bytes)?);
+        db.reserve_for_backup(dir, copied_bytes)
     }
 
     /// Creates the directory `dir`, and copies the database, the sync marker and the snapshot files
@@ -215,7 +216,7 @@ impl RaftStore {
 
         // Read the sync marker before the copy, so that it covers no write that the copy lacks.
         self.inner.commits.barrier(SyncNeed::Force)?;
-        let marker_record = self.inner.db.wal.synced()?;
+        let marker_record = self.inner.db.synced()?;
 
         // Keep the store from deleting snapshot files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
@@ -231,7 +232,7 @@ impl RaftStore {
 /// Turns the new copy of a store into a backup: cuts off its torn writes, deletes the snapshot
 /// files that it does not refer to, verifies it, and creates the file that marks a backup.
 pub(crate) fn complete_backup(dir: &Path) -> Result<BackupReport> {
-    let db = Db::open_checkpoint(dir)?;
+    let db = open_checkpoint(dir)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
     prune_snapshots(&db, &snapshots)?;
     verify(&db, &snapshots)?;
@@ -258,11 +259,11 @@ fn sync_tree(dir: &Path) -> Result<()> {
 
 /// Verifies the logs and snapshots of all groups, and the application's data.
 fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
-    for group in db.records.groups_with_any_record()? {
+    for group in db.groups_with_any_record()? {
         // A full load decodes every entry and reads the whole snapshot. Only its errors matter.
         recovery::load(db, snapshots, group, Depth::Full)?;
     }
-    db.health.scrub_application()
+    db.scrub_application()
 }
 
 /// Makes an error about corruption in the backup `copy` name the files that it was copied from.
@@ -413,7 +414,7 @@ pub(crate) fn copy_snapshots(from: &Path, dir: &Path) -> Result<()> {
 /// directory.
 fn prune_snapshots(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     let mut referenced_files = BTreeSet::new();
-    for group in db.records.groups_with_any_record()? {
+    for group in db.groups_with_any_record()? {
         if let Some(file) = recovery::snapshot_file(db, group)? {
             referenced_files.insert(file.name);
         }

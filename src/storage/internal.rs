@@ -3,7 +3,7 @@
 use raft::eraftpb::ConfState;
 
 use super::{RaftMachineStorage, RaftStore};
-use crate::db::health::scrub::ScrubPosition;
+use crate::db::ScrubPosition;
 use crate::error::Result;
 
 #[doc(hidden)]
@@ -11,7 +11,7 @@ impl RaftStore {
     /// Returns the database itself, for tests that corrupt or flush it.
     #[cfg(feature = "tools")]
     pub fn raw_database(&self) -> &crate::db::Database {
-        self.inner.db.families.rocks()
+        self.inner.db.rocks()
     }
 
     /// Syncs, and waits until all memtables are in SST files, so that later entries go to a new
@@ -20,7 +20,7 @@ impl RaftStore {
     /// # Errors
     /// As [`sync`](Self::sync).
     pub fn seal_segment(&self) -> Result<()> {
-        self.inner.db.wal.seal()
+        self.inner.db.seal()
     }
 
     /// Waits until the store's background work on SST files is idle. Blocks that work and backups
@@ -29,13 +29,13 @@ impl RaftStore {
     pub fn pause_reclaiming(&self) -> impl Sized {
         // A backup holds this lock for its RocksDB checkpoint, and so does the background work
         // while it drops, moves or rewrites SST files.
-        self.inner.db.space.compactions.checkpoint.lock()
+        self.inner.db.pause_reclaiming()
     }
 
     /// Waits for the background work that frees disk space after a refused write. This is for tests
     /// whose simulated time runs faster than the store's threads.
     pub fn wait_for_reclaiming(&self) {
-        self.inner.db.space.wait_for_reclaiming();
+        self.inner.db.wait_for_reclaiming();
     }
 
     /// Delays the syncs of all writes that are submitted from now on, until a blocking call such as
@@ -71,7 +71,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
-        self.inner.db.health.scrub(from, bytes_max)
+        self.inner.db.scrub(from, bytes_max)
     }
 }
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use super::backup::check_restored;
 use super::{RaftMachineStorage, RaftStore};
 use crate::config::{StoreOptions, SyncMarkerPolicy};
-use crate::db::door::assemble::OpenMode;
-use crate::db::door::borrowed::History;
+use crate::db::open::adoption::{Adoption, History};
 use crate::db::open::apply::PlannedOpen;
+use crate::db::open::assemble::OpenMode;
 use crate::db::open::contents::{self, IfMissing};
 use crate::db::{Database, Db};
 #[cfg(doc)]
@@ -50,7 +50,7 @@ impl Expected {
             return Ok(());
         }
 
-        for group in db.records.groups()? {
+        for group in db.groups()? {
             if recovery::has_raft_state(db, group)? {
                 let path = path.to_owned();
                 return Err(Error(Reason::StoreExists { path, group, call }));
@@ -230,7 +230,7 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     expected.check(&db, dir, "open")?;
 
     // The database is a subdirectory of the store.
-    let store_dir = db.families.path().parent().unwrap_or(dir);
+    let store_dir = db.path().parent().unwrap_or(dir);
     let default_dir = default_snapshot_dir(store_dir);
     let snapshots = snapshot_dir::open(&db, &options, default_dir)?;
     RaftStore::start(db, snapshots, options)
@@ -279,7 +279,7 @@ fn open_borrowed(
 
     // A family with data but no valid format record looks corrupt. For a new store, it is more
     // likely that the caller has named the wrong family.
-    let mut db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
+    let adoption = match Adoption::begin(rocks, family, &options, expected.if_missing()) {
         Err(Error(Reason::Corruption {
             kind: CorruptionKind::FormatRecord,
             ..
@@ -289,20 +289,26 @@ fn open_borrowed(
         }
         opened => opened?,
     };
-    expected.check(&db, &db.families.path().join(family), "open_with_db")?;
+    let db = adoption.db();
+    expected.check(db, &db.path().join(family), "open_with_db")?;
 
-    let snapshots = adopt_borrowed(&mut db, &options, expected)?;
-    RaftStore::start(db, snapshots, options)
+    let snapshots = adopt_borrowed(&adoption, &options, expected)?;
+    RaftStore::start(adoption.finish(), snapshots, options)
 }
 
 /// Refuses a borrowed family that has lost synced writes. Otherwise prepares it for writes, and
 /// returns its locked snapshot directory, which holds the sync marker.
-fn adopt_borrowed(db: &mut Db, options: &StoreOptions, expected: Expected) -> Result<SnapshotDir> {
+fn adopt_borrowed(
+    adoption: &Adoption,
+    options: &StoreOptions,
+    expected: Expected,
+) -> Result<SnapshotDir> {
+    let db = adoption.db();
     let dir = match &options.snapshot_dir {
         Some(dir) => dir.clone(),
-        None => snapshot_dir::default_of_borrowed(db)?,
+        None => snapshot_dir::default_of_borrowed(adoption)?,
     };
-    let history = match db.check_history(&dir) {
+    let history = match adoption.check_history(&dir) {
         // No Raft state is left, and the caller asks for the store of a new node.
         Err(Error(Reason::BorrowedWritesLost { .. })) if expected == Expected::New => {
             History::Abandoned
@@ -310,17 +316,17 @@ fn adopt_borrowed(db: &mut Db, options: &StoreOptions, expected: Expected) -> Re
         checked => checked?,
     };
 
-    let is_writable = db.adopt_family()?;
+    let is_writable = adoption.adopt_family()?;
     let snapshots = snapshot_dir::open(db, options, dir)?;
     if !is_writable {
         return Ok(snapshots);
     }
 
     if history == History::Abandoned {
-        db.renew_store_id()?;
+        adoption.renew_store_id()?;
         snapshot_dir::record_owner(db, options)?;
     }
-    db.start_marker(snapshots.path())?;
+    adoption.start_marker(snapshots.path())?;
     Ok(snapshots)
 }
 

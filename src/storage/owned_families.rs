@@ -90,7 +90,7 @@ impl RaftMachineStorage {
         names.sort_unstable();
         names.dedup();
 
-        store.db.owners.claim(self.group_id(), &names)?;
+        store.db.family_owners().claim(self.group_id(), &names)?;
         let families = OwnedFamilies {
             storage: self.clone(),
             empty_ranges: EmptyRangeCache::new(&names),
@@ -112,7 +112,7 @@ fn check_claimable(db: &Db, names: &[&str]) -> Result<()> {
     }
 
     for name in names {
-        if !db.families.of_application().any(|known| known == name) {
+        if !db.application_families().any(|known| known == name) {
             let reason = format!(
                 "the column family {name:?} is none of the application; pass it in \
                  StoreOptions::column_families, and do not use open_with_db"
@@ -190,16 +190,14 @@ impl OwnedFamilies {
 impl OwnedFamilies {
     /// Returns the bytes of the families' SST files and memtables, including replaced rows.
     pub fn bytes(&self) -> u64 {
-        let families = &self.db().families;
-        let sizes = self.names.iter().map(|name| families.family_bytes(name));
+        let sizes = self.names.iter().map(|name| self.db().family_bytes(name));
         sizes.sum()
     }
 
     /// Estimates the bytes of disk space that another member needs for an export of the present
     /// rows, and for the rows that it imports from that.
     pub fn transfer_bytes(&self) -> u64 {
-        let families = &self.db().families;
-        let row_counts = self.names.iter().map(|name| families.row_count(name));
+        let row_counts = self.names.iter().map(|name| self.db().row_count(name));
 
         let export_bytes = self.bytes();
         export_bytes + sst_bytes(sst_data_bytes_max(export_bytes), row_counts.sum())
@@ -211,13 +209,13 @@ impl OwnedFamilies {
     /// # Errors
     /// [`ErrorKind::Failed`]: RocksDB cannot list its files.
     pub fn reclaimable_bytes(&self) -> Result<u64> {
-        self.db().families.unlinked_sst_bytes(&self.names)
+        self.db().unlinked_sst_bytes(&self.names)
     }
 }
 
 impl Drop for OwnedFamilies {
     fn drop(&mut self) {
-        self.db().owners.release(&self.names);
+        self.db().family_owners().release(&self.names);
     }
 }
 

@@ -7,11 +7,11 @@ use std::ops::Deref;
 use raft::eraftpb::SnapshotMetadata;
 
 use super::{RaftMachineStorage, RaftStore};
-use crate::db::records::application::IterateBounds;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::Result;
 use crate::format::rows::Encoder;
+use crate::rows::ranges::IterateBounds;
 use crate::rows::reader::{DatabaseReader, Row};
 
 self_cell::self_cell!(

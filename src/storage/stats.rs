@@ -46,7 +46,7 @@ impl RaftStore {
     pub fn stats(&self) -> Stats {
         let backlog = self.inner.commits.backlog();
         let commits = self.inner.commits.stats();
-        let counters = self.inner.db.wal.counters();
+        let counters = self.inner.db.counters();
 
         Stats {
             queued_writes: backlog.writes,

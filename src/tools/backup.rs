@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::db::offline;
 use crate::db::open::contents::{check_destination, require_store};
+use crate::db::open::offline;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::Result;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use rocksdb::DB;
 
 use crate::config::StoreOptions;
-use crate::db::options::set_file_opening;
-use crate::db::wal::files::min_wal_number;
+use crate::db::rocks::families::min_wal_number;
+use crate::db::rocks::options::set_file_opening;
 use crate::error::Result;
 use crate::rocksdb_files::manifest::{self, Manifest};
 use crate::rocksdb_files::wals::{self, WalFile};

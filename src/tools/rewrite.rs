@@ -4,11 +4,11 @@ use std::path::Path;
 
 use crate::config::{COLUMN_FAMILIES, StoreOptions};
 use crate::db::Db;
-use crate::db::door::assemble::OpenMode;
 use crate::db::fifo::OldSsts;
 use crate::db::open::apply::PlannedOpen;
+use crate::db::open::assemble::OpenMode;
 use crate::db::open::read_only::plan_of_repair;
-use crate::db::options::database_error;
+use crate::db::rocks::options::database_error;
 use crate::error::{Result, RocksOp};
 use crate::files::lock::Lock;
 use crate::files::paths::DATABASE_DIR;
@@ -23,7 +23,7 @@ pub(crate) fn open_despite_entry_files(dir: &Path, lock: Lock) -> Result<Db> {
 
 /// Returns the SST files that a family has now, for a later [`delete_ssts`].
 pub(crate) fn current_ssts(db: &Db, family: &'static str) -> Result<OldSsts> {
-    OldSsts::of(db.families.rocks(), family)
+    OldSsts::of(db.rocks(), family)
 }
 
 /// Flushes and closes the store, and deletes `old_ssts` while it still holds the store's lock. The
@@ -45,7 +45,7 @@ pub(crate) fn delete_ssts(dir: &Path, db: Db, old_ssts: &[OldSsts]) -> Result<()
 
 /// Writes the memtables of the store's column families to SST files.
 fn flush(db: &Db) -> Result<()> {
-    let rocks = db.families.rocks();
+    let rocks = db.rocks();
     for &name in COLUMN_FAMILIES {
         if let Some(family) = rocks.cf_handle(name) {
             rocks
@@ -63,7 +63,8 @@ mod tests {
     use super::*;
     use crate::config::RAFT_COLUMN_FAMILY;
     use crate::db::fifo::{delete_oldest, open_fifo};
-    use crate::db::offline;
+    use crate::db::open::apply::open_or_create;
+    use crate::db::open::offline;
     use crate::format::write_batch::BatchEncoder;
     use crate::rows::reader::Row;
 
@@ -79,7 +80,7 @@ mod tests {
 
         // Create a store, and reopen it as a tool does, so that RocksDB merges no SST files.
         let options = StoreOptions::default();
-        drop(Db::open(dir.path(), &options).unwrap());
+        drop(open_or_create(dir.path(), &options).unwrap());
         let db = offline::open(dir.path(), offline::lock(dir.path()).unwrap()).unwrap();
         let write = |change: &dyn Fn(&mut BatchEncoder)| {
             let mut changes = BatchEncoder::default();
@@ -92,11 +93,10 @@ mod tests {
         for round in 0..rounds {
             write(&|changes| {
                 for key in round..10 {
-                    db.records.put(changes, &[key], &[round; 100]).unwrap();
+                    db.put_by_key(changes, &[key], &[round; 100]).unwrap();
                 }
-                db.records.delete(changes, &[round]).unwrap();
-                db.records
-                    .delete_range(changes, &[8 - round / 2], &[9])
+                db.delete_by_key(changes, &[round]).unwrap();
+                db.delete_key_range(changes, &[8 - round / 2], &[9])
                     .unwrap();
             });
             flush(&db).unwrap();
@@ -104,9 +104,9 @@ mod tests {
 
         // Copy all records to a new SST file, as a repair does.
         let old_ssts = current_ssts(&db, RAFT_COLUMN_FAMILY).unwrap();
-        let expected = rows(db.families.rocks());
+        let expected = rows(db.rocks());
         for (key, value) in &expected {
-            write(&|changes| db.records.put(changes, key, value).unwrap());
+            write(&|changes| db.put_by_key(changes, key, value).unwrap());
         }
         flush(&db).unwrap();
         drop(db);

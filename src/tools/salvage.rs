@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use super::view::{DatabaseView, same_name_in};
-use crate::db::offline::renew_identity;
-use crate::db::wal::files as wal_files;
+use crate::db::open::offline::renew_identity;
 use crate::error::{CorruptionKind, Error, Result};
+use crate::files::changes::cut_file;
 use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::slot::MarkerRecord;
 use crate::files::{sync_marker, wal_dir};
@@ -41,11 +41,11 @@ pub(crate) fn accept_loss(dir: &Path, view: &DatabaseView) -> Result<()> {
     // The cuts name the view's copies of the files. Apply them to the originals.
     let wal_dir = wal_dir::find(dir)?;
     for cut in &view.cuts {
-        wal_files::cut_file(&same_name_in(&cut.path, &wal_dir), cut.new_len)?;
+        cut_file(&same_name_in(&cut.path, &wal_dir), cut.new_len)?;
     }
     if let Some(cut) = &view.manifest_cut {
         let manifest = same_name_in(&cut.path, &dir.join(DATABASE_DIR));
-        wal_files::cut_file(&manifest, cut.new_len)?;
+        cut_file(&manifest, cut.new_len)?;
     }
 
     renew_identity(dir)

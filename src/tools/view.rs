@@ -16,12 +16,14 @@ use rocksdb::DB;
 use super::wal_cuts::consistent_prefix;
 use crate::config::StoreOptions;
 use crate::db::Db;
+use crate::db::open::assemble::read_only_db;
 use crate::db::open::plan::{Cut, Plan};
 use crate::db::open::read_only::{self, check_recovery, plan_assuming, plan_of, plan_of_repair};
 use crate::db::open::rocksdb_version;
-use crate::db::wal::files::cut_file;
-use crate::db::{format_record, options};
+use crate::db::rocks::format_record;
+use crate::db::rocks::options;
 use crate::error::{CorruptionKind, Error, ErrorKind, Reason, Result};
+use crate::files::changes::cut_file;
 use crate::files::changes::{remove_file, write_whole};
 use crate::files::copy::file::copy_writable;
 use crate::files::listing::{list, list_numbered};
@@ -241,7 +243,7 @@ impl DatabaseView {
 
     /// Loads the records of the opened copy, and makes it the view's database.
     fn load(&mut self, rocks: DB) -> Result<()> {
-        self.db = Some(Db::read_only(rocks)?);
+        self.db = Some(read_only_db(rocks)?);
         Ok(())
     }
 }

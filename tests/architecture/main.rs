@@ -21,8 +21,8 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "metrics memory error thread config format files snapshots rocksdb_files db rows commit log storage catch_ups \
-         tools",
+        "metrics memory error thread config format files snapshots rocksdb_files rows db commit log \
+         storage catch_ups tools",
     ),
     (
         "crates/grpc/src",
@@ -34,6 +34,13 @@ const LEVELS: [(&str, &str); 3] = [
         "apps/server/src",
         "printable address kv config members service port resp http instance cli testing",
     ),
+];
+
+/// The modules of the store's `db`, from the lowest to the highest. The two kinds of databases are
+/// listed in both orders, so neither may import the other.
+const DB_LEVELS: [&str; 2] = [
+    "rocks signals health wal flushes records space parts reclaim own borrowed door open",
+    "rocks signals health wal flushes records space parts reclaim borrowed own door open",
 ];
 
 /// A compiled unit of the workspace: a library, a program, a test.
@@ -99,18 +106,22 @@ fn level(levels: &str, file: &Path) -> Option<usize> {
     levels.split(' ').position(|known| known == name)
 }
 
-/// Describes each import from a higher level, and each file that belongs to no level. The `root` of
-/// the crate, lib.rs, may import everything.
-fn upward_imports(root: &Path, levels: &str, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
+/// Describes each import from a higher level within `folder`, and each of its files that belongs to
+/// no level. The `root` of the crate, lib.rs, may import everything.
+fn upward_imports(
+    root: &Path,
+    folder: &Path,
+    levels: &str,
+    text_of: &dyn Fn(&Path) -> String,
+) -> Vec<String> {
     let modules = Modules::read(root, text_of);
-    let source = root.parent().unwrap();
     let mut found = Vec::new();
     for ((from, to), lines) in modules.imports() {
-        let from = from.strip_prefix(source);
-        let to = to.strip_prefix(source);
-        let from = from.unwrap();
-        let to = to.unwrap();
-        if from != Path::new("lib.rs") && level(levels, from) < level(levels, to) {
+        if from != root
+            && let Ok(from) = from.strip_prefix(folder)
+            && let Ok(to) = to.strip_prefix(folder)
+            && level(levels, from) < level(levels, to)
+        {
             let from = from.display();
             let line = lines[0];
             let to = to.display();
@@ -119,8 +130,9 @@ fn upward_imports(root: &Path, levels: &str, text_of: &dyn Fn(&Path) -> String) 
     }
 
     for module in modules.iter().filter(|module| module.file != root) {
-        let file = module.file.strip_prefix(source).unwrap();
-        if level(levels, file).is_none() {
+        if let Ok(file) = module.file.strip_prefix(folder)
+            && level(levels, file).is_none()
+        {
             found.push(format!("{}: unknown module", file.display()));
         }
     }
@@ -133,8 +145,20 @@ fn modules_import_downwards() {
         let root = workspace().join(source).join("lib.rs");
         assert!(root.is_file(), "{source} has no lib.rs");
 
-        let found = upward_imports(&root, levels, &text_of);
+        let found = upward_imports(&root, &workspace().join(source), levels, &text_of);
         assert!(found.is_empty(), "in {source}:\n{}", found.join("\n"));
+    }
+}
+
+#[test]
+fn folders_of_the_database_import_downwards() {
+    let root = workspace().join("src/lib.rs");
+    let folder = workspace().join("src/db");
+    assert!(folder.is_dir());
+
+    for levels in DB_LEVELS {
+        let found = upward_imports(&root, &folder, levels, &text_of);
+        assert!(found.is_empty(), "in src/db:\n{}", found.join("\n"));
     }
 }
 
@@ -256,7 +280,12 @@ fn upward_import_and_unknown_module_are_found() {
     ]);
 
     assert_eq!(
-        upward_imports(Path::new("lib.rs"), "error format log", &files),
+        upward_imports(
+            Path::new("lib.rs"),
+            Path::new(""),
+            "error format log",
+            &files
+        ),
         [
             "format/keys.rs:2: imports log.rs, which lies above it",
             "strange.rs: unknown module",

@@ -1,6 +1,6 @@
 //! The options that `open_with_db` accepts in a database of the application.
 //!
-//! `src/db/borrowed_options/table.rs` classifies each option of RocksDB. The store refuses a *doubtful*
+//! `src/db/borrowed/options/table.rs` classifies each option of RocksDB. The store refuses a *doubtful*
 //! value unless `accepted_db_options` names the option, and always refuses an *unsafe* one. The
 //! values that the table calls tested run here against the model of the storage.
 
@@ -23,7 +23,7 @@ use crate::common::unsynced;
 use raft_rocks_testkit::environment::{seed, some_of, var};
 use table::{Class, classes};
 
-#[path = "../../src/db/borrowed_options/table.rs"]
+#[path = "../../src/db/borrowed/options/table.rs"]
 mod table;
 
 /// The fixed steps that run under each set of options, before the random ones. `script.rs` of the

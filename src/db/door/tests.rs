@@ -5,23 +5,40 @@ use std::time::Duration;
 
 use rocksdb::{DB, WriteBatch};
 
-use super::Db;
+use super::{Db, Kind};
 use crate::config::{COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
-use crate::db::options::LEVEL_ZERO_SSTS_MAX;
-use crate::db::records::{check_len, learn_put_tag};
-use crate::db::segments::Layout;
-use crate::db::segments::map::Span;
-use crate::db::space::rewrite::{Rewrite, rewrite_of_run, size_of_ssts};
+use crate::db::open::adoption::Adoption;
+use crate::db::open::apply::open_or_create;
+use crate::db::open::assemble::read_only_db;
+use crate::db::open::contents::IfMissing;
+use crate::db::own::Own;
+use crate::db::own::backup::with_flushes;
+use crate::db::own::segments::map::Span;
+use crate::db::own::switch::WalSwitch;
+use crate::db::own::upkeep::drops::drop_sst;
+use crate::db::own::upkeep::entry_sst::entry_ssts;
+use crate::db::own::upkeep::merges::rewrite_of_run;
+use crate::db::own::upkeep::moves::{read_moved, write_moved};
+use crate::db::reclaim::rewrite::{Rewrite, Rewriter, size_of_ssts, space_for_rewrite};
+use crate::db::records::live_bytes::scan_live_bytes;
+use crate::db::records::raw::learn_put_tag;
+use crate::db::rocks::options::LEVEL_ZERO_SSTS_MAX;
 use crate::db::space::rule::Purpose;
-use crate::db::wal::OwnedWal;
-use crate::db::wal::notes::SyncNotes;
-use crate::db::wal::switch::WalSwitch;
 use crate::error::{Error, Reason, RocksOp};
 use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
-use crate::format::sync_note::NoteKey;
+use crate::format::limits::check_len;
 use crate::format::write_batch::BatchEncoder;
+
+fn own(db: &Db) -> &Own {
+    db.own().unwrap()
+}
+
+/// Makes all syncs use `marker` instead of the store's.
+fn replace_marker(db: &Db, marker: SyncMarker) -> &SyncMarker {
+    db.parts().wal.faulty_marker.get_or_init(|| marker)
+}
 
 /// A length must fit into 32 bits together with the 8 bytes that RocksDB appends to a key.
 #[test]
@@ -41,12 +58,11 @@ fn open_with_lagging_compactions(dir: &std::path::Path) -> Db {
     let options = StoreOptions::default()
         .with_memtable_bytes(64 << 10)
         .with_column_families(["rows"]);
-    let db = Db::open(dir, &options).unwrap();
+    let db = open_or_create(dir, &options).unwrap();
 
     let never = [("level0_file_num_compaction_trigger", "1000")];
-    db.families
-        .rocks
-        .set_options_cf(&db.families.handle("rows").unwrap(), &never)
+    db.rocks()
+        .set_options_cf(&db.parts().families.handle("rows").unwrap(), &never)
         .unwrap();
     db
 }
@@ -56,10 +72,13 @@ fn open_with_lagging_compactions(dir: &std::path::Path) -> Db {
 fn fill_memtables(db: &Db) {
     for _ in 0..2 * LEVEL_ZERO_SSTS_MAX {
         let mut row = WriteBatch::default();
-        row.put_cf(&db.families.handle("rows").unwrap(), b"key", [7; 64 << 10]);
+        row.put_cf(
+            &db.parts().families.handle("rows").unwrap(),
+            b"key",
+            [7; 64 << 10],
+        );
         let mut changes = BatchEncoder::of(row.data());
-        db.records
-            .put(&mut changes, keys::Meta::LastIndex.key(), b"")
+        db.put_by_key(&mut changes, keys::Meta::LastIndex.key(), b"")
             .unwrap();
         db.write(&[changes.finish()]).unwrap();
     }
@@ -90,12 +109,9 @@ fn states_keep_no_old_logs_while_compactions_lag() {
     let db = open_with_lagging_compactions(dir.path());
 
     fill_memtables(&db);
-    db.families
-        .rocks
-        .wait_for_compact(&Default::default())
-        .unwrap();
+    db.rocks().wait_for_compact(&Default::default()).unwrap();
 
-    let wals = crate::rocksdb_files::wals::list(db.families.path()).unwrap();
+    let wals = crate::rocksdb_files::wals::list(db.path()).unwrap();
 
     // The writes have filled 40 memtables. The bound allows for a few live and recycled WALs.
     assert!(wals.len() <= 8, "{wals:?}");
@@ -106,7 +122,7 @@ fn states_keep_no_old_logs_while_compactions_lag() {
 #[test]
 fn log_is_switched_after_many_range_deletions() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
     let newest_wal = || {
         let files = std::fs::read_dir(dir.path().join(DATABASE_DIR)).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -119,7 +135,7 @@ fn log_is_switched_after_many_range_deletions() {
         assert!(may_have_switched || newest_wal() == first_wal);
 
         let mut changes = BatchEncoder::default();
-        db.records.delete_range(&mut changes, b"a", b"b").unwrap();
+        db.delete_key_range(&mut changes, b"a", b"b").unwrap();
         db.write(&[changes.finish()]).unwrap();
     }
 
@@ -168,27 +184,24 @@ fn batches_equal_those_of_rocksdb() {
 #[test]
 fn failed_sync_is_not_recorded() {
     let dir = tempfile::tempdir().unwrap();
-    drop(Db::open(dir.path(), &StoreOptions::default()).unwrap());
+    drop(open_or_create(dir.path(), &StoreOptions::default()).unwrap());
     let path = dir.path().join(DATABASE_DIR);
     let read_only = rocksdb::Options::default();
     let rocks = DB::open_cf_for_read_only(&read_only, path, COLUMN_FAMILIES, false);
-    let mut db = Db::read_only(rocks.unwrap()).unwrap();
+    let db = read_only_db(rocks.unwrap()).unwrap();
 
     // A read-only database has no sync marker. Give it a new one at sequence number 0, which a
     // successful sync would advance.
     let other = tempfile::tempdir().unwrap();
     let policy = SyncMarkerPolicy::Strict;
-    db.wal.owned = Some(OwnedWal {
-        dir: other.path().to_owned(),
-        switch: WalSwitch::new(&StoreOptions::default()),
-        marker: SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
-        length: Default::default(),
-        notes: SyncNotes::new(NoteKey::new(&[0; 16], &[0; 36])),
-    });
-    assert!(db.families.rocks.latest_sequence_number() > 0);
+    replace_marker(
+        &db,
+        SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
+    );
+    assert!(db.rocks().latest_sequence_number() > 0);
 
     assert!(matches!(
-        db.wal.sync(),
+        db.sync(),
         Err(Error(Reason::Rocks {
             op: RocksOp::Sync,
             ..
@@ -209,16 +222,16 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default().with_reserve_bytes(0);
-        let mut db = Db::open(dir.path(), &options).unwrap();
-        db.wal.break_sync_marker(dir.path());
+        let db = open_or_create(dir.path(), &options).unwrap();
+        db.break_sync_marker(dir.path());
 
         // The first sync has to wait for the disk, so that the other threads arrive meanwhile.
-        db.families.rocks.put("key", vec![7; 1 << 20]).unwrap();
+        db.rocks().put("key", vec![7; 1 << 20]).unwrap();
 
         let start = std::sync::Barrier::new(THREADS);
         let sync = || {
             start.wait();
-            db.wal.sync().unwrap_err()
+            db.sync().unwrap_err()
         };
         let errors = std::thread::scope(|scope| {
             let threads = [(); THREADS].map(|()| scope.spawn(sync));
@@ -237,9 +250,9 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
 #[test]
 fn failed_background_sync_of_marker_poisons_without_another_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let mut db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    let marker = &mut db.wal.owned.as_mut().unwrap().marker;
-    *marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
+    let unsyncable = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
+    let marker = replace_marker(&db, unsyncable);
 
     // Give the marker's thread a new sequence number to sync.
     marker.record(1).unwrap();
@@ -256,19 +269,19 @@ fn failed_background_sync_of_marker_poisons_without_another_sync() {
 fn failed_write_of_sync_marker_poisons() {
     for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
         let dir = tempfile::tempdir().unwrap();
-        let mut db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-        db.wal.owned.as_mut().unwrap().marker = SyncMarker::read_only(dir.path(), policy).unwrap();
+        let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
+        replace_marker(&db, SyncMarker::read_only(dir.path(), policy).unwrap());
 
-        let error = db.wal.sync().unwrap_err();
+        let error = db.sync().unwrap_err();
         assert!(
             matches!(error, Error(Reason::SyncMarker { op: "write", .. })),
             "{error}"
         );
 
-        assert!(matches!(db.wal.sync(), Err(Error(Reason::Poisoned { .. }))));
+        assert!(matches!(db.sync(), Err(Error(Reason::Poisoned { .. }))));
 
         let errno = |error: Error| error.io_error().unwrap().raw_os_error().unwrap();
-        assert_eq!(errno(db.wal.sync().unwrap_err()), errno(error));
+        assert_eq!(errno(db.sync().unwrap_err()), errno(error));
 
         let nothing = BatchEncoder::default().finish();
         assert!(matches!(
@@ -281,15 +294,15 @@ fn failed_write_of_sync_marker_poisons() {
 /// Writes a record and leaves it unsynced.
 fn write_unsynced(db: &Db) {
     let mut changes = BatchEncoder::default();
-    db.records.put(&mut changes, b"key", b"value").unwrap();
+    db.put_by_key(&mut changes, b"key", b"value").unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
 /// Writes a record, and returns whether all earlier writes had been synced before it.
 fn write_follows_sync(db: &Db) -> bool {
-    let before = db.families.rocks.latest_sequence_number();
+    let before = db.rocks().latest_sequence_number();
     write_unsynced(db);
-    db.wal.synced().unwrap().sequence == before
+    db.synced().unwrap().sequence == before
 }
 
 /// A manual compaction begins with a flush, which starts a new WAL without a sync of the old one.
@@ -299,27 +312,32 @@ fn write_follows_sync(db: &Db) -> bool {
 fn writes_follow_syncs_until_compaction_has_flushed() {
     for has_other_flush in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+        let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
         write_unsynced(&db);
 
         // The compaction has not announced its flush yet.
-        let running = db.space.compactions.start();
         assert!(!write_follows_sync(&db));
 
-        // After the announcement, every write syncs. A seal is a flush by the store itself.
-        db.wal.expect_flush(RAFT_COLUMN_FAMILY).unwrap();
-        if has_other_flush {
-            db.wal.seal().unwrap();
-        }
-        assert!((0..3).all(|_| write_follows_sync(&db)));
+        let compaction = || {
+            // After the announcement, every write syncs. A seal is a flush by the store itself.
+            if has_other_flush {
+                db.seal().unwrap();
+            }
+            assert!((0..3).all(|_| write_follows_sync(&db)));
 
-        // This stands for the compaction's flush. The write that notices it still syncs.
-        db.families.rocks.flush().unwrap();
+            // This stands for the compaction's flush. The write that notices it still syncs.
+            db.rocks().flush().unwrap();
+            assert!(write_follows_sync(&db));
+            assert_eq!(write_follows_sync(&db), has_other_flush);
+            Ok(())
+        };
+        let flusher = &own(&db).writer.flusher;
+        flusher
+            .with_one_flush(RAFT_COLUMN_FAMILY, compaction)
+            .unwrap();
+
+        // The end of the compaction syncs its last write, and ends the syncs in both cases.
         assert!(write_follows_sync(&db));
-        assert_eq!(write_follows_sync(&db), has_other_flush);
-
-        // The end of the compaction ends the syncs in both cases.
-        drop(running);
         assert!(!write_follows_sync(&db));
     }
 }
@@ -329,17 +347,17 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
 #[test]
 fn writes_follow_syncs_throughout_a_call_that_flushes() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
     write_unsynced(&db);
 
     let call = || {
         for _ in 0..3 {
             assert!(write_follows_sync(&db) && write_follows_sync(&db));
-            db.families.rocks.flush().unwrap();
+            db.rocks().flush().unwrap();
         }
         Ok(())
     };
-    db.with_flushes(call).unwrap();
+    with_flushes(own(&db), call).unwrap();
 
     // `with_flushes` has synced the last write of the call. Later writes stay unsynced again.
     assert!(write_follows_sync(&db));
@@ -351,19 +369,19 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
     let dir = tempfile::tempdir().unwrap();
     // This reserve can never be created, so space counts as scarce.
     let options = StoreOptions::default().with_reserve_bytes(1 << 60);
-    let db = Db::open(dir.path(), &options).unwrap();
+    let db = open_or_create(dir.path(), &options).unwrap();
 
     // A missing reserve counts only after `Space::start`.
     let mut snapshots = crate::snapshots::SnapshotDir::unlocked(dir.path().into());
-    db.space.start(&db.wal, &mut snapshots).unwrap();
+    db.parts().space.start(&mut snapshots).unwrap();
 
     assert!(matches!(
-        db.with_flushes(|| Ok(())),
+        with_flushes(own(&db), || Ok(())),
         Err(Error(Reason::Io { .. }))
     ));
 
     // The refusal leaves the store usable.
-    db.wal.check_poison().unwrap();
+    db.check_poison().unwrap();
 }
 
 /// The size and the purpose of a rewrite account for overlapping SST files, for readers that still
@@ -371,18 +389,18 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
 #[test]
 fn estimates_include_pinned_linked_and_overlapping_tables() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
 
     // Write three SST files. The key range of the third overlaps those of the other two.
     for keys in [["/a", "/c"], ["b", "d"], ["/b", "c"]] {
         for key in keys {
-            db.families.rocks.put(key, "").unwrap();
+            db.rocks().put(key, "").unwrap();
         }
-        db.families.rocks.flush().unwrap();
+        db.rocks().flush().unwrap();
     }
 
     // The files overlap, so a merge of any file grows to include them all.
-    let ssts = db.families.live_ssts().unwrap();
+    let ssts = db.parts().families.live_ssts().unwrap();
     for run in ssts.chunks(1) {
         let keys = rewrite_of_run(run, &ssts).unwrap().keys;
         assert_eq!(keys, Some((b"/a".to_vec(), b"d".to_vec())));
@@ -392,25 +410,25 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     let live_bytes = 10;
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live_bytes);
     assert_eq!(
-        db.space_for_rewrite(&rewrite).unwrap(),
+        space_for_rewrite(own(&db), &rewrite).unwrap(),
         (Purpose::Reclaim, live_bytes)
     );
 
     // With a pinned reader, it may copy everything.
-    let pinned = db.families.rocks.snapshot();
+    let pinned = db.rocks().snapshot();
     let all = size_of_ssts(&ssts);
     assert_eq!(
-        db.space_for_rewrite(&rewrite).unwrap(),
+        space_for_rewrite(own(&db), &rewrite).unwrap(),
         (Purpose::Optional, all)
     );
     drop(pinned);
 
     // With hard links to the files, as in a backup, it frees nothing.
     for name in ssts.iter().map(|sst| &sst.name[1..]) {
-        std::fs::hard_link(db.families.path().join(name), dir.path().join(name)).unwrap();
+        std::fs::hard_link(db.path().join(name), dir.path().join(name)).unwrap();
     }
     assert_eq!(
-        db.space_for_rewrite(&rewrite).unwrap(),
+        space_for_rewrite(own(&db), &rewrite).unwrap(),
         (Purpose::Optional, live_bytes)
     );
 }
@@ -419,16 +437,16 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
 /// universal compaction, which copies them all before it deletes an SST file.
 #[test]
 fn only_the_own_database_is_rewritten_in_parts() {
-    let own = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let options = StoreOptions::default();
     let live = 20 << 30;
 
     // An own database needs space for one part of the 20 GiB: `COMPACTION_BYTES_MAX`, or 2 GiB.
-    let db = Db::open(own.path(), &options).unwrap();
+    let db = open_or_create(dir.path(), &options).unwrap();
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live);
     assert_eq!(
-        db.space_for_rewrite(&rewrite).unwrap(),
+        space_for_rewrite(own(&db), &rewrite).unwrap(),
         (Purpose::Reclaim, 2 << 30)
     );
 
@@ -436,15 +454,17 @@ fn only_the_own_database_is_rewritten_in_parts() {
     let mut rocks = rocksdb::Options::default();
     rocks.create_if_missing(true);
     let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
-    let db = Db::with_db(
+    let adoption = Adoption::begin(
         rocks.into(),
         RAFT_COLUMN_FAMILY,
         &options,
-        crate::db::open::contents::IfMissing::Create,
-    )
-    .unwrap();
+        IfMissing::Create,
+    );
+    let Kind::Borrowed(borrowed) = adoption.unwrap().finish().kind else {
+        panic!("the database is not borrowed");
+    };
     assert_eq!(
-        db.space_for_rewrite(&rewrite).unwrap(),
+        space_for_rewrite(&borrowed, &rewrite).unwrap(),
         (Purpose::Reclaim, live)
     );
 }
@@ -452,23 +472,26 @@ fn only_the_own_database_is_rewritten_in_parts() {
 #[test]
 fn records_outside_the_segments_are_measured_by_a_scan() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    db.families.rocks.put("kept", vec![7; 100_000]).unwrap();
-    db.families.rocks.put("lost", vec![7; 200_000]).unwrap();
-    db.families.rocks.flush().unwrap();
-    db.families.rocks.delete("lost").unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
+    db.rocks().put("kept", vec![7; 100_000]).unwrap();
+    db.rocks().put("lost", vec![7; 200_000]).unwrap();
+    db.rocks().flush().unwrap();
+    db.rocks().delete("lost").unwrap();
 
     // Only the 100 kB of "kept" count. The division hides the keys and the format record.
-    assert_eq!(db.scan_live_bytes(b"", None).unwrap() / 1000, 100);
+    let parts = db.parts();
+    let live_bytes = scan_live_bytes(&parts.raw, &parts.closing, RAFT_COLUMN_FAMILY, b"", None);
+    assert_eq!(live_bytes.unwrap() / 1000, 100);
 }
 
 #[test]
 fn rewrite_syncs_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
     write_unsynced(&db);
 
-    db.rewrite(&Rewrite::of_family(RAFT_COLUMN_FAMILY, 0))
+    own(&db)
+        .rewrite(&Rewrite::of_family(RAFT_COLUMN_FAMILY, 0))
         .unwrap();
 
     assert!(write_follows_sync(&db));
@@ -479,31 +502,24 @@ fn put_entries(db: &Db, group: u64, indexes: Range<u64>, record: &[u8]) {
     let mut changes = BatchEncoder::default();
     let first = indexes.start;
     let records = indexes.map(|_| record);
-    db.records
-        .put_entries(&mut changes, group, first, records)
-        .unwrap();
+    db.put_entries(&mut changes, group, first, records).unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
 fn delete_entries(db: &Db, group: u64, indexes: Range<u64>) {
     let mut changes = BatchEncoder::default();
-    db.records
-        .delete_entries(&mut changes, group, indexes, 0)
-        .unwrap();
+    db.delete_entries(&mut changes, group, indexes, 0).unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
 /// Returns a database with the entries 1 to 9 of a group in a single SST file.
 fn with_sealed_entries(dir: &std::path::Path, group: u64) -> Db {
-    let db = Db::open(dir, &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+    let db = open_or_create(dir, &StoreOptions::default().with_reserve_bytes(0)).unwrap();
     put_entries(&db, group, 1..10, b"old");
-    db.wal.seal().unwrap();
+    db.seal().unwrap();
 
     // Wait until the file has left level 0, from which RocksDB cannot drop it.
-    db.families
-        .rocks
-        .wait_for_compact(&Default::default())
-        .unwrap();
+    db.rocks().wait_for_compact(&Default::default()).unwrap();
     db
 }
 
@@ -513,15 +529,15 @@ fn table_is_dropped_only_after_its_last_deletion_is_durable() {
     for group in [0, 1] {
         let dir = tempfile::tempdir().unwrap();
         let db = with_sealed_entries(dir.path(), group);
-        let sst = db.entry_ssts().unwrap().remove(0);
+        let sst = entry_ssts(own(&db)).unwrap().remove(0);
 
         // Entry 9 is still live.
         delete_entries(&db, group, 1..9);
-        assert!(!db.drop_sst(&sst).unwrap());
+        assert!(!drop_sst(own(&db), &sst).unwrap());
 
         // The deletion is not synced, so the drop has to sync it.
         delete_entries(&db, group, 9..10);
-        assert!(db.drop_sst(&sst).unwrap());
+        assert!(drop_sst(own(&db), &sst).unwrap());
 
         // A further write finds all earlier ones synced, including the deletion.
         assert!(write_follows_sync(&db));
@@ -533,23 +549,20 @@ fn move_leaves_out_entries_that_have_changed_since_their_read() {
     let group = 1;
     let dir = tempfile::tempdir().unwrap();
     let db = with_sealed_entries(dir.path(), group);
-    let Layout::Own(segments) = &db.records.layout else {
-        panic!("the database is borrowed");
-    };
+    let segments = &own(&db).segments;
     let extents = segments.map.lock().live_in(&Span::Segments(1..=1));
 
     // Between the read and the write of the move, all entries but 3 and 4 are deleted or replaced.
-    let step = db.read_moved(&mut extents.into_iter()).unwrap();
+    let step = read_moved(own(&db), &mut extents.into_iter()).unwrap();
     delete_entries(&db, group, 1..3);
     delete_entries(&db, group, 5..10);
     put_entries(&db, group, 5..7, b"new");
-    db.write_moved(&step).unwrap();
+    write_moved(own(&db), &step).unwrap();
 
     // Entries 3 and 4 have moved, so the old file has no live entry left.
-    assert!(db.drop_sst(&db.entry_ssts().unwrap()[0]).unwrap());
+    assert!(drop_sst(own(&db), &entry_ssts(own(&db)).unwrap()[0]).unwrap());
     let records = (1..10).map(|index| {
-        db.records
-            .get(&keys::entry(group, index))
+        db.get_by_key(&keys::entry(group, index))
             .unwrap()
             .unwrap_or(b"-".to_vec())
     });

@@ -16,7 +16,7 @@ use rocksdb::{DBRawIterator, LiveFile, properties};
 
 use super::SstHealth;
 use crate::config::STATE_COLUMN_FAMILY;
-use crate::db::families::{ScanLength, scan_options};
+use crate::db::rocks::families::{ScanLength, scan_options};
 use crate::error::Result;
 
 /// The size from which a step reads ahead. A step does not know its last key in advance, so RocksDB
@@ -137,8 +137,7 @@ impl SstHealth {
         // memtable.
         let has_states = family == STATE_COLUMN_FAMILY;
         // Keys with a custom order cannot be compared here, so they form one range too.
-        let may_have_custom_order =
-            self.families.is_borrowed() && !self.families.is_store_family(family);
+        let may_have_custom_order = !self.families.has_known_options(family);
         let is_one_range = has_states || may_have_custom_order;
 
         // If this step continues within the family, leave out the files that earlier steps have

@@ -19,7 +19,7 @@ use crate::files::paths::CORRUPTION_FILE;
 ///    block.
 /// 3. A family leaves the list only after it was read from start to end without corruption.
 pub(crate) struct Suspensions {
-    /// The path of the corruption file; `None` for a borrowed database.
+    /// The path of the corruption file; `None` if the suspensions last until the close.
     file: Option<PathBuf>,
     /// The suspensions by family. A thread that changes them holds only the upgradable lock during
     /// its I/O, which excludes other changes but does not make readers wait for the disk.
@@ -35,12 +35,26 @@ pub(crate) struct Suspension {
 }
 
 impl Suspensions {
-    /// Creates an empty list. `dir` is the store's directory, or `None` for a borrowed database.
-    pub(crate) fn new(dir: Option<&Path>) -> Self {
+    /// Creates an empty list for the store in `dir`.
+    pub(crate) fn new(dir: &Path) -> Self {
         Suspensions {
-            file: dir.map(|dir| dir.join(CORRUPTION_FILE)),
+            file: Some(dir.join(CORRUPTION_FILE)),
             families: RwLock::default(),
         }
+    }
+
+    /// Creates an empty list whose suspensions last until the close, and are not recorded. The store
+    /// must not switch on compactions that the owner of its database may want off.
+    pub(crate) fn until_close() -> Self {
+        Suspensions {
+            file: None,
+            families: RwLock::default(),
+        }
+    }
+
+    /// Returns whether the compactions of a family resume once it has proved intact.
+    pub(crate) fn can_end(&self) -> bool {
+        self.file.is_some()
     }
 
     /// Makes the next open look for corruption.

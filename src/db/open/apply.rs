@@ -19,6 +19,7 @@ use std::time::Instant;
 
 use rocksdb::DB;
 
+use super::assemble::{OpenConditions, OpenMode, Recovered, read_only_db};
 use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
@@ -26,16 +27,15 @@ use super::read_only::{
     self, check_recovery, explain, plan_of, plan_of_checkpoint, plan_of_repair,
 };
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
-use crate::db::door::assemble::{OpenConditions, OpenMode, Recovered};
-use crate::db::door::{Db, Locks};
-use crate::db::format_record;
-use crate::db::options::{open, open_briefly, writable_options};
-use crate::db::records::Records;
-use crate::db::space::COMPACTION_BYTES_MAX;
+use crate::db::door::Db;
+use crate::db::own::{Loaded, Locks, Opened, Own};
+use crate::db::rocks::format_record;
+use crate::db::rocks::options::{open, open_briefly, writable_options};
 use crate::db::space::deleter::Deletion;
 use crate::db::space::reserve::{ReserveFile, SpaceChange, free_space_after};
-use crate::db::wal::{Wal, files as wal_files};
+use crate::db::space::rule::COMPACTION_BYTES_MAX;
 use crate::error::Result;
+use crate::files::changes::cut_file;
 use crate::files::changes::{make_dir, remove_file, sync_dir};
 use crate::files::listing::{canonical, files_len};
 use crate::files::lock::Lock;
@@ -128,7 +128,7 @@ impl PlannedOpen {
 
         let db_dir = self.dir.join(DATABASE_DIR);
         let rocks = read_only::open(&db_dir, &self.wal_dir, &self.plan.families).ok()?;
-        Db::read_only(rocks).ok()
+        read_only_db(rocks).ok()
     }
 
     /// Opens the store for writing, with its WALs in [`StoreOptions::wal_dir`] if that is set.
@@ -147,7 +147,7 @@ impl PlannedOpen {
 
         let start = Instant::now();
         let locks = std::mem::take(&mut self.locks);
-        let mut db = self.open_with_reserve_files(options, mode, locks)?;
+        let own = self.open_with_reserve_files(options, mode, locks)?;
         log::info!(
             "the open of {} replayed {} bytes of the WAL and started RocksDB in {:.1?}",
             self.dir.display(),
@@ -156,11 +156,11 @@ impl PlannedOpen {
         );
 
         // The checksums prove the entries intact only if every entry is in an SST file.
-        db.has_verified_files = are_files_intact && db.do_files_cover_entries()?;
-        if are_files_intact && !db.has_verified_files {
+        let has_verified_files = are_files_intact && own.segments.do_files_cover_entries()?;
+        if are_files_intact && !has_verified_files {
             self.log_doubt(&Doubt::Uncovered);
         }
-        Ok(db)
+        Ok(Db::of_own(own, options, has_verified_files))
     }
 
     /// Returns whether all SST files of the entries match their checksums.
@@ -240,7 +240,7 @@ impl PlannedOpen {
         options: &StoreOptions,
         mode: OpenMode,
         locks: Locks,
-    ) -> Result<Db> {
+    ) -> Result<Own> {
         // The reserve files come first, because all later steps may need their space.
         let db_dir = self.dir.join(DATABASE_DIR);
         let wals_len = files_len(&self.wal_dir, "log")?;
@@ -258,9 +258,9 @@ impl PlannedOpen {
         }
 
         let mut attempt = Attempt::First;
-        let (wal, records) = loop {
+        let loaded = loop {
             match self.try_open(options, mode, &forecast, attempt) {
-                Ok(parts) => break parts,
+                Ok(loaded) => break loaded,
                 Err(error) => {
                     // Closing the old WALs frees their space too.
                     old_wals.clear();
@@ -270,9 +270,12 @@ impl PlannedOpen {
             }
         };
 
-        let db = Db::new(wal, records, reserve_files, locks);
-        *db.old_wals.lock() = old_wals;
-        Ok(db)
+        let opened = Opened {
+            reserve_files,
+            old_wals,
+            locks,
+        };
+        Ok(Own::new(loaded, opened, options))
     }
 
     /// Makes one attempt to change the files and to let RocksDB recover.
@@ -282,7 +285,7 @@ impl PlannedOpen {
         mode: OpenMode,
         forecast: &SpaceForecast,
         attempt: Attempt,
-    ) -> Result<(Wal, Records)> {
+    ) -> Result<Loaded> {
         let dir = &self.dir;
         let wal_dir = &self.wal_dir;
 
@@ -308,7 +311,7 @@ impl PlannedOpen {
         };
 
         recover_database(dir, wal_dir, plan, &options, conditions)
-            .and_then(|recovered| recovered.assemble(dir, wal_dir, &options, conditions))
+            .and_then(|recovered| recovered.load(dir, wal_dir, &options, conditions))
             .map_err(|error| explain(&dir.join(DATABASE_DIR), wal_dir, error))
     }
 
@@ -477,7 +480,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
         log::info!("the open of {} will {step}", dir.display());
     }
     for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-        wal_files::cut_file(&cut.path, cut.new_len)?;
+        cut_file(&cut.path, cut.new_len)?;
     }
 
     // RocksDB would delete the orphans only at the end of a successful open, but the open may need
@@ -511,23 +514,21 @@ fn complete_creation(dir: &Path, rocks: &DB) -> Result<(MarkerRecord, Slot)> {
     Ok((marker, Slot::First))
 }
 
-impl Db {
-    /// Opens or creates the database of a store that owns its directory.
-    #[cfg(any(test, feature = "tools"))]
-    pub(crate) fn open(dir: &Path, options: &StoreOptions) -> Result<Db> {
-        PlannedOpen::new(dir, options, IfMissing::Create)?.apply(options, OpenMode::Store)
-    }
+/// Opens or creates the database of a store that owns its directory.
+#[cfg(any(test, feature = "tools"))]
+pub(crate) fn open_or_create(dir: &Path, options: &StoreOptions) -> Result<Db> {
+    PlannedOpen::new(dir, options, IfMissing::Create)?.apply(options, OpenMode::Store)
+}
 
-    /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.
-    pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
-        let db_dir = dir.join(DATABASE_DIR);
-        // A backup has its WALs in the directory of its database.
-        let wal_dir = &db_dir;
-        let plan = plan_of_checkpoint(dir, wal_dir)?;
-        change_files(dir, &plan)?;
+/// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.
+pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
+    let db_dir = dir.join(DATABASE_DIR);
+    // A backup has its WALs in the directory of its database.
+    let wal_dir = &db_dir;
+    let plan = plan_of_checkpoint(dir, wal_dir)?;
+    change_files(dir, &plan)?;
 
-        let rocks = read_only::open(&db_dir, wal_dir, &plan.families)?;
-        check_recovery(&rocks, &plan, dir, wal_dir)?;
-        Db::read_only(rocks)
-    }
+    let rocks = read_only::open(&db_dir, wal_dir, &plan.families)?;
+    check_recovery(&rocks, &plan, dir, wal_dir)?;
+    read_only_db(rocks)
 }

@@ -101,35 +101,59 @@ pub fn classify(dir: &Path) -> Result<Contents> {
     }
 
     // The marker alone does not prove a store, so look for the other evidence of invariant 2.
-    let has_creation_marker = marker == FoundMarker::OfCreation;
-    let was_opened = was_opened(dir);
-    match DbContents::examine(&db_dir, &files)? {
-        DbContents::OfStore if has_creation_marker && !was_opened => {
-            Ok(Contents::InterruptedCreation)
-        }
-        DbContents::OfStore => Ok(Contents::Store),
-        DbContents::Absent | DbContents::Unwritten if has_creation_marker => {
-            Ok(Contents::InterruptedCreation)
-        }
+    let evidence = Evidence {
+        marker,
+        was_opened: was_opened(dir),
+        database: DbContents::examine(&db_dir, &files)?,
+    };
+    if let Some(contents) = evidence.of_store() {
+        return Ok(contents);
+    }
 
-        // These are corrupt stores, which the open will report (invariant 3).
-        DbContents::Unreadable if has_creation_marker => Ok(Contents::Store),
-        DbContents::Absent | DbContents::Unreadable if was_opened => Ok(Contents::Store),
-        DbContents::Unwritten if was_opened && marker == FoundMarker::Corrupt => {
-            Ok(Contents::Store)
-        }
-
-        DbContents::Absent => match find_foreign(dir)? {
+    if evidence.database == DbContents::Absent {
+        return match find_foreign(dir)? {
             Some((kind, found)) => Ok(Contents::Foreign { kind, found }),
             None => Ok(Contents::Nothing),
-        },
-        DbContents::Unwritten | DbContents::Unreadable | DbContents::Other => {
-            let kind = signatures::find(&files).map_or(ForeignKind::TakenName, |(kind, _)| kind);
-            Ok(Contents::Foreign {
-                kind,
-                found: db_dir,
-            })
+        };
+    }
+    let kind = signatures::find(&files).map_or(ForeignKind::TakenName, |(kind, _)| kind);
+    Ok(Contents::Foreign {
+        kind,
+        found: db_dir,
+    })
+}
+
+/// The traces that a store can have left in a directory whose marker records no sync.
+struct Evidence {
+    marker: FoundMarker,
+    /// Whether the lock files show that a store was open there.
+    was_opened: bool,
+    database: DbContents,
+}
+
+impl Evidence {
+    /// Returns the contents if they are a store or a part of its creation. A store may be corrupt,
+    /// which its open will report (invariant 3).
+    fn of_store(&self) -> Option<Contents> {
+        let began_creation = self.marker == FoundMarker::OfCreation;
+
+        let has_no_data = match self.database {
+            DbContents::Absent | DbContents::Unwritten => true,
+            DbContents::OfStore => !self.was_opened,
+            DbContents::Unreadable | DbContents::Other => false,
+        };
+        if began_creation && has_no_data {
+            return Some(Contents::InterruptedCreation);
         }
+
+        let is_store = match self.database {
+            DbContents::OfStore => true,
+            DbContents::Absent => self.was_opened,
+            DbContents::Unreadable => self.was_opened || began_creation,
+            DbContents::Unwritten => self.was_opened && self.marker == FoundMarker::Corrupt,
+            DbContents::Other => false,
+        };
+        is_store.then_some(Contents::Store)
     }
 }
 
@@ -248,6 +272,7 @@ impl FoundMarker {
 }
 
 /// The contents of the subdirectory for the database.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum DbContents {
     /// No database. The files that RocksDB writes at the start of a creation may exist.
     Absent,

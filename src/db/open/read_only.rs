@@ -4,13 +4,13 @@ use std::path::Path;
 
 use rocksdb::{DB, DBRecoveryMode};
 
+use super::assemble::describe_lost_entries;
 use super::inspect::inspect;
 use super::plan::{Plan, plan};
 use super::rocksdb_version;
 use crate::config::StoreOptions;
-use crate::db::door::Db;
-use crate::db::format_record;
-use crate::db::options::{database_options, open_read_only};
+use crate::db::rocks::format_record;
+use crate::db::rocks::options::{database_options, open_read_only};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, slot};
@@ -81,7 +81,7 @@ fn describe_lost_ssts(db_dir: &Path, wal_dir: &Path) -> Result<String> {
     wals::scan_all(wal_dir)?;
 
     let rocks = open(db_dir, wal_dir, &manifest.state.family_names())?;
-    Db::read_only(rocks)?.describe_lost_ssts()
+    describe_lost_entries(rocks)
 }
 
 /// Opens a database for reading, up to the first invalid record of its WALs. This creates no file.

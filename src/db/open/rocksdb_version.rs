@@ -14,11 +14,11 @@
 
 use std::path::Path;
 
-use crate::db::borrowed_options;
-use crate::db::compatibility::VERSION;
+use crate::db::rocks::compatibility::VERSION;
 use crate::error::{Error, Reason, Result};
 use crate::files::listing::list_numbered;
 use crate::rocksdb_files::manifest;
+use crate::rocksdb_files::options_file::newest_options;
 use crate::rocksdb_files::sst_file;
 use crate::rocksdb_files::wals;
 
@@ -71,7 +71,7 @@ fn newer_version(db_dir: &Path, wal_dir: &Path) -> Result<Option<String>> {
 
 /// Returns the version that opened the database last, `None` if no file names it.
 fn last_version(db_dir: &Path) -> Result<Option<Version>> {
-    let Some(file) = borrowed_options::newest_options(db_dir)? else {
+    let Some(file) = newest_options(db_dir)? else {
         return Ok(None);
     };
 
@@ -132,7 +132,7 @@ fn reason(error: &Error) -> String {
 mod tests {
     use super::*;
     use crate::config::StoreOptions;
-    use crate::db::options::{open_briefly, rocks_options};
+    use crate::db::rocks::options::{open_briefly, rocks_options};
     use crate::error::RocksOp;
 
     /// Fails if the linked RocksDB is not the version that the checks of an open were written for.

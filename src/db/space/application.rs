@@ -7,27 +7,20 @@
 //!
 //! The [admission rule](super::rule) therefore refuses entries unless a copy of these families
 //! fits, which stops the growth of a replicated state. On a disk that is almost full, the
-//! [plan](super::plan) may also choose to rewrite such a family, which needs space only for the
+//! reclaimer may also choose to rewrite such a family, which needs space only for the
 //! live data. If other writes take the space of the copy all the same, RocksDB's compactions are
 //! paused.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use rocksdb::WaitForCompactOptions;
 use rocksdb::properties::{
     COMPACTION_PENDING, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_COMPACTIONS,
 };
 
+use super::Space;
 use super::copy::ApplicationCopy;
-use super::rewrite::Rewrite;
-use super::rule::{BulkWrite, Purpose};
-use super::{COMPACTION_BYTES_MAX, Space};
-use crate::db::door::Db;
-use crate::error::{Error, ErrorKind, Result};
-
-/// The longest time that a rewrite waits for RocksDB's compactions to release their reserved space.
-const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
+use super::rule::{BulkWrite, COMPACTION_BYTES_MAX, Purpose};
+use crate::error::Result;
 
 impl Space {
     /// Updates the reservation of the `running` compactions of the application's families. Then
@@ -52,9 +45,7 @@ impl Space {
     pub(crate) fn is_compacting_application(&self) -> bool {
         self.for_application.lock().bytes() > 0
     }
-}
 
-impl Db {
     /// Pauses the compactions of the application's families unless their output fits, and reserves
     /// that space while a compaction runs or may begin. Call this for each flush, which can trigger
     /// a compaction, and after compactions have ended.
@@ -72,9 +63,9 @@ impl Db {
 
         // Use the margin of a snapshot, one segment, which leaves space for a flush that happens
         // before the next call.
-        let mut running = self.space.for_application.lock();
+        let mut running = self.for_application.lock();
         running.update(families);
-        let gate = &self.space.gate;
+        let gate = &self.gate;
         let purpose = Purpose::Write(BulkWrite::Snapshot);
         let unreserved_bytes = bytes.saturating_sub(running.bytes());
         let fits = gate
@@ -100,39 +91,39 @@ impl Db {
         } else if fits {
             running.automatic_bytes = bytes;
         }
-        self.space.measure_application_copy(&mut running);
+        self.measure_application_copy(&mut running);
     }
 
-    /// Compacts all SST files of a family of the application, and waits for the end. If the output
-    /// does not fit, waits for RocksDB's running compactions and tries once more. Fails if `family`
-    /// is not one of the application.
-    pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
-        if !self.families.of_application().any(|name| name == family) {
-            let reason = format!(
-                "{family:?} is no column family of the application in a store that owns its \
-                 database; pass a name from StoreOptions::column_families"
-            );
-            return Err(Error::invalid("family", reason));
-        }
+    /// Runs `rewrite`, which compacts a family of the application into up to `bytes`, if that fits.
+    pub(crate) fn with_application_rewrite(
+        &self,
+        purpose: Purpose,
+        bytes: u64,
+        rewrite: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        // The reservation below may allocate a trial file to detect a disk quota, and first waits
+        // for a running flush. Do that waiting now, before the lock holds up writes.
+        self.flushes.wait_for_flush();
+        let no_decisions = self.decision_lock.lock();
+        let reservations = self.reserve_for_compaction(purpose, bytes)?;
 
-        // The scan counts the rows without their compression, so their files can be smaller.
-        let raw_bytes = self.scan_live_bytes_of_family(family)?;
-        let live_bytes = raw_bytes.min(self.families.family_bytes(family));
+        // Each append must leave a margin of free space, which includes the output of such a
+        // rewrite. The reservations have proved that the output fits, but keeping them would count
+        // it twice. Replace them with one that is subtracted from the margin, before writes are
+        // admitted again.
+        self.set_application_rewrite(bytes);
+        drop(reservations);
+        drop(no_decisions);
 
-        self.wal.wait_until_flushable();
-        let _no_checkpoint = self.space.compactions.checkpoint.lock();
-        let rewrite = Rewrite::of_family(family, live_bytes);
-        match self.rewrite(&rewrite) {
-            Err(error) if error.kind() == ErrorKind::StorageFull => {}
-            result => return result,
-        }
+        let result = rewrite();
+        self.set_application_rewrite(0);
+        result
+    }
 
-        // The space may be set aside for a compaction of RocksDB, so wait for its end and try
-        // again. A timeout needs no handling: the second attempt then reports the lack of space.
-        let mut wait = WaitForCompactOptions::default();
-        wait.set_timeout(COMPACTION_WAIT_MAX.as_micros() as u64);
-        let _ = self.families.rocks.wait_for_compact(&wait);
-        self.plan_application_compactions();
-        self.rewrite(&rewrite)
+    /// Accounts for a running rewrite of an application's family, whose output has up to `bytes`.
+    fn set_application_rewrite(&self, bytes: u64) {
+        let mut running = self.for_application.lock();
+        running.rewrite_bytes = bytes;
+        self.measure_application_copy(&mut running);
     }
 }

@@ -5,14 +5,14 @@
 
 use super::disk::Reservation;
 use super::rule::COMPACTION_BYTES_MAX;
-use crate::db::families::Families;
+use crate::db::rocks::families::Families;
 use crate::files::free_space::free_bytes;
 use crate::files::listing::files_len;
 
 /// The output of the compactions that run or may begin.
 ///
 /// Invariant: each byte of the output counts once, first as reserved and then as used disk space.
-pub(super) struct ApplicationCopy {
+pub(crate) struct ApplicationCopy {
     /// The most that RocksDB's automatic compactions can write: the size of all these families.
     pub automatic_bytes: u64,
     /// The output of the running rewrite. RocksDB does not compact the same files meanwhile.
@@ -21,7 +21,7 @@ pub(super) struct ApplicationCopy {
 }
 
 impl ApplicationCopy {
-    pub(super) fn new(reservation: Reservation) -> Self {
+    pub(crate) fn new(reservation: Reservation) -> Self {
         ApplicationCopy {
             automatic_bytes: 0,
             rewrite_bytes: 0,
@@ -31,13 +31,13 @@ impl ApplicationCopy {
 
     /// Returns the size of the output, whether it is written or not. The two kinds of compactions
     /// never copy the same files at once, so only the larger one counts.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.automatic_bytes.max(self.rewrite_bytes)
     }
 
     /// Resizes the reservation to the part of the output that is not written yet. While space is
     /// plentiful, reserves the whole output instead.
-    pub(super) fn update(&mut self, families: &Families) {
+    pub(crate) fn update(&mut self, families: &Families) {
         // `unwritten_bytes` has to list a directory, so call it only if space is short.
         if self.bytes() > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
             self.reservation.resize(self.unwritten_bytes(families));
@@ -78,21 +78,22 @@ fn unfinished_sst_bytes(families: &Families) -> u64 {
 #[cfg(test)]
 mod tests {
     use crate::config::StoreOptions;
-    use crate::db::door::Db;
+    use crate::db::open::apply::open_or_create;
 
     /// A file of 300 bytes stands for the output so far. The flushed SST file must not count.
     #[test]
     fn written_output_is_no_longer_reserved() {
         let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
-        db.wal.seal().unwrap();
-        let mut copy = db.space.for_application.lock();
+        let db =
+            open_or_create(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        db.seal().unwrap();
+        let mut copy = db.parts().space.for_application.lock();
         copy.automatic_bytes = 1000;
         copy.rewrite_bytes = 800;
 
-        std::fs::write(db.families.path().join("999999.sst"), [0; 300]).unwrap();
+        std::fs::write(db.path().join("999999.sst"), [0; 300]).unwrap();
 
-        assert_eq!(copy.unwritten_bytes(&db.families), 700);
+        assert_eq!(copy.unwritten_bytes(&db.parts().families), 700);
     }
 
     /// RocksDB merges two SST files, and has to keep them as it would during a long compaction.
@@ -101,16 +102,17 @@ mod tests {
     #[test]
     fn obsolete_files_are_no_output() {
         let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
-        let rocks = &db.families.rocks;
+        let db =
+            open_or_create(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        let rocks = db.rocks();
         rocks.disable_file_deletions().unwrap();
         for value in ["old", "new"] {
             rocks.put("key", value).unwrap();
-            db.wal.seal().unwrap();
+            db.seal().unwrap();
         }
 
         rocks.compact_range(None::<&[u8]>, None::<&[u8]>);
 
-        assert_eq!(super::unfinished_sst_bytes(&db.families), 0);
+        assert_eq!(super::unfinished_sst_bytes(&db.parts().families), 0);
     }
 }

@@ -86,7 +86,7 @@ impl Deletion {
 /// 2. A file is closed after any error, when space is scarce, and when the deleter is dropped. The
 ///    system then frees the rest at once, as it does after a crash.
 #[derive(Default)]
-pub(super) struct Deleter(Arc<Mutex<DeletionQueue>>);
+pub(crate) struct Deleter(Arc<Mutex<DeletionQueue>>);
 
 #[derive(Default)]
 struct DeletionQueue {
@@ -97,7 +97,7 @@ struct DeletionQueue {
 impl Deleter {
     /// Queues files, and starts the thread if needed. If the queue is full or the thread cannot
     /// start, a file is closed at once.
-    pub(super) fn add(&self, deletions: impl IntoIterator<Item = Deletion>) {
+    pub(crate) fn add(&self, deletions: impl IntoIterator<Item = Deletion>) {
         for deletion in deletions {
             let mut queue = self.0.lock();
             if !queue.has_thread {
@@ -114,13 +114,13 @@ impl Deleter {
 
     /// Returns whether so many SST files are queued that the reclaimer should delay further drops.
     /// Snapshot files do not count, because a reader can keep them in the queue for a long time.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         let is_sst = |file: &&Deletion| file.path.extension().is_some_and(|end| end == "sst");
         self.0.lock().files.iter().filter(is_sst).count() >= FILES_MAX / 2
     }
 
     /// Closes all queued files, which frees their remaining space at once.
-    pub(super) fn release(&self) {
+    pub(crate) fn release(&self) {
         self.0.lock().files.clear();
     }
 }

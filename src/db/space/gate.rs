@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::compactions::Compactions;
 use super::deleter::{Deleter, Deletion};
 use super::disk::{Disk, Reservation};
 use super::rule::{BulkWrite, Purpose, Sizes};
+use crate::db::signals::closing::{Closing, sleep_briefly};
+use crate::db::signals::mailbox::Mailbox;
 use crate::error::{ErrorKind, Result};
 use crate::snapshots::{SnapshotFiles, SnapshotSpace, remove_or_warn};
 
@@ -21,30 +22,31 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// snapshot files. This type holds no handle of RocksDB, because a staged snapshot can outlive its
 /// database.
 pub(crate) struct Gate {
-    pub(super) sst_disk: Disk,
-    pub(super) wal_disk: Disk,
+    pub(crate) sst_disk: Disk,
+    pub(crate) wal_disk: Disk,
     /// The disk of the snapshot files, and their sizes. Set by
     /// [`Space::start`](super::Space::start).
-    pub(super) snapshots: OnceLock<(Disk, Arc<SnapshotFiles>)>,
+    pub(crate) snapshots: OnceLock<(Disk, Arc<SnapshotFiles>)>,
     /// The latest result of [`segment_bytes`](super::rule::segment_bytes).
-    pub(super) segment_bytes: AtomicU64,
+    pub(crate) segment_bytes: AtomicU64,
     /// The segment size of an empty store. It sets the margin on a disk that has the WAL, but no
     /// SST files.
-    pub(super) segment_bytes_min: u64,
+    pub(crate) segment_bytes_min: u64,
     /// The latest value of [`Sizes::application_copy`].
-    pub(super) application_copy: AtomicU64,
-    pub(super) compactions: Arc<Compactions>,
-    pub(super) deleter: Deleter,
+    pub(crate) application_copy: AtomicU64,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) closing: Arc<Closing>,
+    pub(crate) deleter: Deleter,
 }
 
 impl Gate {
     /// Reserves `bytes` on `disk`, if the admission rule accepts them.
-    pub(super) fn reserve(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Reservation> {
+    pub(crate) fn reserve(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Reservation> {
         self.reserve_part(disk, purpose, bytes, bytes)
     }
 
     /// Checks that the admission rule would accept `bytes` on `disk`, and reserves nothing.
-    pub(super) fn check(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<()> {
+    pub(crate) fn check(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<()> {
         let bytes_to_hold = 0;
         self.reserve_part(disk, purpose, bytes, bytes_to_hold)
             .map(drop)
@@ -52,7 +54,7 @@ impl Gate {
 
     /// Checks that the admission rule accepts `bytes` on `disk`, and reserves only `bytes_to_hold`
     /// of them. The margin follows from the sizes of the last measurement.
-    pub(super) fn reserve_part(
+    pub(crate) fn reserve_part(
         &self,
         disk: &Disk,
         purpose: Purpose,
@@ -65,7 +67,7 @@ impl Gate {
 
     /// Returns the sizes that determine the margins on `disk`, if a segment has `segment` bytes.
     /// Files on other disks do not count.
-    pub(super) fn sizes(&self, disk: &Disk, segment: u64) -> Sizes {
+    pub(crate) fn sizes(&self, disk: &Disk, segment: u64) -> Sizes {
         let mut sizes = Sizes::default();
         if disk.is_same(&self.sst_disk) {
             sizes.segment = segment;
@@ -90,7 +92,7 @@ impl Gate {
     ///
     /// A write that follows a compaction of the log therefore succeeds, and a refusal is rarely
     /// transient.
-    pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
         // Wait for two rounds of the reclaimer, because the first may have begun before this call.
         // Entries wait for a third round: a snapshot that waits at the same time gives up after
         // two, and the entries can then use the space of its partial file.
@@ -98,25 +100,20 @@ impl Gate {
             Purpose::Write(BulkWrite::Entries) => 3,
             _ => 2,
         };
-        let completed_rounds = || {
-            self.compactions
-                .rounds_for_refused_writes
-                .load(Ordering::SeqCst)
-        };
-        let last_round = completed_rounds() + rounds;
+        let last_round = self.mailbox.rounds_for_space() + rounds;
         let start = Instant::now();
 
         loop {
-            let is_last_attempt = completed_rounds() >= last_round
+            let is_last_attempt = self.mailbox.rounds_for_space() >= last_round
                 || start.elapsed() >= WAIT_MAX
-                || self.compactions.is_closed();
+                || self.closing.has_begun();
             match attempt() {
                 Err(e) if e.kind() == ErrorKind::StorageFull && !is_last_attempt => {}
                 result => return result,
             }
 
-            self.compactions.request_space();
-            self.compactions.sleep_briefly();
+            self.mailbox.request_space();
+            sleep_briefly();
         }
     }
 }

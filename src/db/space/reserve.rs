@@ -13,13 +13,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::disk::{Disk, Probe, allocate, probe, probe_file};
+use super::disk::Disk;
 use super::gate::Gate;
 use super::rule::{METADATA_BYTES, Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result};
 use crate::files::changes::{remove_file, sync_dir};
 use crate::files::free_space::free_bytes;
 use crate::files::paths::RESERVE_FILE;
+use crate::files::probe::{Probe, allocate, probe, probe_file};
 
 /// The unit of `st_blocks` on every file system (`stat(2)`).
 const STAT_BLOCK_LEN: u64 = 512;
@@ -78,7 +79,7 @@ impl ReserveFile {
     }
 
     /// Deletes the file to make space for a write of `bytes`, unless more than that is free anyway.
-    pub(super) fn release_for(&self, bytes: u64) -> Result<()> {
+    pub(crate) fn release_for(&self, bytes: u64) -> Result<()> {
         let path = self.path();
         if path.exists() && free_bytes(&self.disk.dir) <= bytes {
             remove_file(&path)?;
@@ -127,7 +128,7 @@ impl ReserveFile {
 
     /// Returns the allocated part of the file's length. `st_blocks` can be larger, because it also
     /// counts the extent tree of a fragmented file.
-    pub(super) fn present_bytes(&self) -> u64 {
+    pub(crate) fn present_bytes(&self) -> u64 {
         let Ok(file) = fs::metadata(self.path()) else {
             return 0;
         };
@@ -136,12 +137,12 @@ impl ReserveFile {
 
     /// Returns whether the file's length differs from the configured size. An absent file has
     /// length 0.
-    pub(super) fn has_wrong_size(&self) -> bool {
+    pub(crate) fn has_wrong_size(&self) -> bool {
         fs::metadata(self.path()).map_or(0, |file| file.len()) != self.bytes
     }
 
     /// Returns whether the file has the wrong size, and can be given the configured size now.
-    pub(super) fn should_restore(&self, gate: &Gate) -> bool {
+    pub(crate) fn should_restore(&self, gate: &Gate) -> bool {
         let present_bytes = self.present_bytes();
         if !self.has_wrong_size() {
             return false;
@@ -161,7 +162,7 @@ impl ReserveFile {
 
     /// Gives the file its configured size, and returns whether that has succeeded. A failure is
     /// only logged, because a store works without its reserve file.
-    pub(super) fn restore(&self, gate: &Gate) -> bool {
+    pub(crate) fn restore(&self, gate: &Gate) -> bool {
         let path = self.path();
         match self.resize_file(&path, gate) {
             Ok(()) => log::debug!(

@@ -9,7 +9,7 @@
 //! that copy or the snapshot, whichever is larger.
 
 /// The space for the MANIFEST, RocksDB's text log, and the other small files of an open.
-pub(super) const METADATA_BYTES: u64 = 1 << 20;
+pub(crate) const METADATA_BYTES: u64 = 1 << 20;
 
 /// The most that a compaction writes before it deletes its inputs. RocksDB splits compactions after
 /// 1.6 GiB.
@@ -42,7 +42,7 @@ pub(crate) enum Purpose {
 
 /// The sizes on one disk from which its margins follow, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sizes {
+pub(crate) struct Sizes {
     /// See [`segment_bytes`].
     pub segment: u64,
     /// The largest of the current snapshot files of all groups.
@@ -54,13 +54,13 @@ pub(super) struct Sizes {
 }
 
 /// Returns the segment size on which the margins of an empty store are based.
-pub(super) fn segment_bytes_min(memtable_bytes: u64) -> u64 {
+pub(crate) fn segment_bytes_min(memtable_bytes: u64) -> u64 {
     memtable_bytes.clamp(1 << 20, 4 << 20)
 }
 
 /// Returns the size of the largest segment that the store has or can flush now. An almost empty
 /// store therefore needs little free space, whatever its `memtable_bytes`.
-pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
+pub(crate) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
     let lower_limit = segment_bytes_min(memtable_bytes);
 
     // Unflushed data that exceeds a memtable may become two segments, or a single large one. Count
@@ -72,7 +72,7 @@ pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_fil
 
 /// Returns the free space that a disk needs to accept `bytes` for this purpose. The result includes
 /// the margin, and the `reserved` bytes, which were accepted earlier but are not written yet.
-pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, reserved: u64, sizes: Sizes) -> u64 {
+pub(crate) fn needed_bytes(purpose: Purpose, bytes: u64, reserved: u64, sizes: Sizes) -> u64 {
     let segment = sizes.segment;
 
     // Entries leave space for the next snapshot or compaction of the application's families, and

@@ -27,11 +27,11 @@ pub(crate) struct SlowCalls {
 }
 
 /// A call that ends when this value is dropped.
-pub(super) struct RunningCall<'a>(&'a CallTimer);
+pub(crate) struct RunningCall<'a>(&'a CallTimer);
 
 impl CallTimer {
     /// Begins to time a call, which ends when the result is dropped.
-    pub(super) fn start(&self) -> RunningCall<'_> {
+    pub(crate) fn start(&self) -> RunningCall<'_> {
         self.state.lock().running_since = Some(Instant::now());
         RunningCall(self)
     }

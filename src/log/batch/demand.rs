@@ -4,9 +4,9 @@ use raft::eraftpb::{Entry, EntryType};
 
 use super::request::{RareParts, Write};
 use crate::commit::demand::Demand;
-use crate::db::records::application::MEMTABLE_ROW_OVERHEAD_BYTES;
-use crate::db::space::rule::BulkWrite;
+use crate::db::BulkWrite;
 use crate::format::record;
+use crate::rows::changes::MEMTABLE_ROW_OVERHEAD_BYTES;
 
 /// The maximum size of tag, lengths and key in the put of an entry.
 const PUT_OVERHEAD_BYTES: usize = 56;

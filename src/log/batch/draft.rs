@@ -13,9 +13,9 @@ use super::encoded::{AppendedRun, AppendedRuns};
 use super::members::check_members;
 use super::request::{Compact, ImportStep, IncomingSnapshot, RareParts, Rewind, Write};
 use crate::db::Db;
-use crate::db::records::check_len;
-use crate::db::segments::POINT_DELETES_MAX;
+use crate::db::POINT_DELETES_MAX;
 use crate::error::{Error, Reason, Result};
+use crate::format::limits::check_len;
 use crate::format::record::{self, ConfState, HardState, SnapshotRecord};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
 use crate::log::entry_cache::ByteRanges;
@@ -107,14 +107,9 @@ impl<'a> Draft<'a> {
             metadata::encode(self.db, &mut self.changes, self.group, name, value)?;
         }
 
-        // Only its owner may change a claimed column family.
-        let application_changes = &rare_parts.application;
+        let rows = &rare_parts.application;
         self.db
-            .owners
-            .check(rare_parts.family_owner, application_changes)?;
-        self.db
-            .records
-            .put_application(&mut self.changes, application_changes)
+            .put_rows(&mut self.changes, rare_parts.family_owner, rows)
     }
 
     /// Installs the snapshot of a write, and marks an export of rows as not imported.
@@ -319,7 +314,7 @@ impl<'a> Draft<'a> {
 
         // Validate and encode each entry. `byte_ranges` collects the byte range of each entry's
         // record in the batch, from which the cache later decodes the entry.
-        let mut key = self.db.records.entry_key(self.group);
+        let mut key = self.db.entry_key(self.group);
         let puts_start = self.changes.position();
         let mut byte_ranges = ByteRanges::with_capacity(entries.len());
         let mut last = first.index - 1;
@@ -334,7 +329,7 @@ impl<'a> Draft<'a> {
             }
 
             key.set_index(entry.index);
-            let compressed = self.db.records.compress(entry);
+            let compressed = self.db.compress(entry);
             self.has_compressed |= compressed.is_some();
             let compressed = compressed.as_deref();
             let encode =
@@ -592,7 +587,6 @@ impl<'a> Draft<'a> {
     /// otherwise as a range.
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
         self.db
-            .records
             .delete_entries(&mut self.changes, self.group, indexes, one_by_one_max)
     }
 }

@@ -121,6 +121,6 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> SyncNe
 /// Returns the changes that delete all records of a group.
 pub(crate) fn encode_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
-    db.records.delete_group(&mut changes, group)?;
+    db.delete_group(&mut changes, group)?;
     Ok(Arc::new(changes.finish()))
 }

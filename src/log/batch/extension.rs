@@ -20,8 +20,8 @@ use super::encoded::{AppendedRun, Effect, EncodedWrite};
 use super::request::Write;
 use crate::commit::demand::SyncNeed;
 use crate::db::Db;
-use crate::db::records::check_len;
 use crate::format::keys::Meta;
+use crate::format::limits::check_len;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
 use crate::log::entry_cache::ByteRanges;
@@ -40,10 +40,10 @@ impl ExtensionKeys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
         ExtensionKeys {
             group,
-            entry: db.records.entry_key(group),
-            last_index: db.records.meta_key(group, Meta::LastIndex),
-            hard_state: db.records.meta_key(group, Meta::HardState),
-            uncommit_index: db.records.meta_key(group, Meta::UncommitIndex),
+            entry: db.entry_key(group),
+            last_index: db.meta_key(group, Meta::LastIndex),
+            hard_state: db.meta_key(group, Meta::HardState),
+            uncommit_index: db.meta_key(group, Meta::UncommitIndex),
         }
     }
 }
@@ -140,7 +140,7 @@ pub(crate) fn encode(
         if entry.index != expected_index
             || entry.term != last.last_term
             || is_conf_change(entry)
-            || db.records.compresses(entry)
+            || db.compresses(entry)
         {
             return None;
         }
@@ -155,7 +155,7 @@ pub(crate) fn encode(
 
     // The key of an entry contains the number of its segment, which may have changed since the last
     // write.
-    db.records.update_entry_key(&mut keys.entry, group);
+    db.update_entry_key(&mut keys.entry, group);
     for entry in entries {
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
@@ -179,7 +179,7 @@ pub(crate) fn encode(
     // in the batch too, so that the store can update its copy of these records in memory.
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
-        db.records.list_meta(&mut changes, group, meta, place);
+        db.list_meta(&mut changes, group, meta, place);
     };
     put(&keys.last_index, Meta::LastIndex, last_index_record);
     if let Some(CommitRecords {
@@ -229,7 +229,7 @@ pub(crate) fn equals_general(
 
     // The keys differ if another writer has begun a segment between the two encodings, so this
     // compares the bytes that the writer would pass to RocksDB.
-    let segment = db.records.latest_segment();
+    let segment = db.latest_segment();
     let summary = |encoded: &EncodedWrite| {
         (
             bytes_in_segment(encoded, segment),

@@ -5,9 +5,9 @@ use std::borrow::Cow;
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
 use super::ready::Expectations;
-use crate::db::records::application::ApplicationChange;
 use crate::format::record::{ConfState, HardState, SnapshotRecord};
 use crate::format::rows;
+use crate::rows::changes::ApplicationChange;
 use crate::snapshots::writer::StagedSnapshot;
 
 /// The contents of one write; empty by default.

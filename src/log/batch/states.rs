@@ -83,9 +83,7 @@ pub(super) fn put_state_records(
     }
     match &next.snapshot {
         Some(snapshot) => encoder.put(snapshot.as_ref()),
-        None => db
-            .records
-            .delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
+        None => db.delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
     }
 }
 
@@ -105,7 +103,6 @@ impl StateRecordEncoder<'_> {
         };
         let len = record::meta_len(record);
         self.db
-            .records
             .put_meta(self.changes, self.group, R::META, len, encode)
     }
 }

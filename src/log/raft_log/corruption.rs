@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::RaftLog;
-use crate::db::records::entries::Caching;
+use crate::db::Caching;
 use crate::error::{Error, Reason, Result};
 use crate::files::page_cache::evict_from_page_cache;
 use crate::format::record::{self, SnapshotRecord};
@@ -50,7 +50,6 @@ impl RaftLog {
 
         // The store counts each finding too, but reports only a new one to the application.
         self.db
-            .health
             .found_corruption(Some(self.group), None, is_new.then_some(error));
     }
 }

@@ -149,7 +149,7 @@ impl<'a> MultiGroupWrite<'a> {
             changes: Vec::with_capacity(parts.len()),
             sync: SyncNeed::No,
         };
-        db.wal.check_poison().map_err(events::store_batch_refused)?;
+        db.check_poison().map_err(events::store_batch_refused)?;
 
         // Dropping a `Write` deletes its snapshot files. Hold the writes that may have such files
         // until all parts have proved valid, and only then make the files permanent.

@@ -11,7 +11,7 @@ use parking_lot::RwLockReadGuard;
 use raft::eraftpb::Entry;
 
 use super::{LogMemory, RaftLog};
-use crate::db::records::entries::Caching;
+use crate::db::Caching;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
@@ -67,7 +67,7 @@ impl RaftLog {
             ReadAttempt::Mismatch { index } => {
                 // In a poisoned store the mismatch does not prove corruption: the failed write may
                 // have deleted the entries in RocksDB without changing the state in memory.
-                self.db.wal.check_poison()?;
+                self.db.check_poison()?;
 
                 let key = keys::display(&keys::entry(self.group, index));
                 let expected = format!("the entries {low}..{high} with the terms they had");
@@ -205,7 +205,7 @@ impl RaftLog {
         caching: Caching,
         fetched: &mut FetchedEntries,
     ) -> Result<()> {
-        self.db.records.scan_entries(
+        self.db.scan_entries(
             self.group,
             range,
             fetched.bytes_max,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft::eraftpb::SnapshotMetadata;
 
 use super::{RaftLog, events};
-use crate::db::space::rule::BulkWrite;
+use crate::db::BulkWrite;
 use crate::error::{Error, Result};
 use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::request::IncomingSnapshot;
@@ -55,9 +55,8 @@ impl RaftLog {
             return Ok(IncomingSnapshot::inline(metadata, data));
         }
 
-        self.db.wal.check_poison()?;
+        self.db.check_poison()?;
         self.db
-            .space
             .wait_until_fits(BulkWrite::Snapshot, data.len() as u64)
             .map_err(|error| events::write_refused(self.group, error))?;
 

@@ -27,7 +27,7 @@ impl BackupReport {
     /// Examines the copy of a store.
     pub(super) fn of(db: &Db) -> Result<Self> {
         Ok(BackupReport {
-            store_id: db.records.store_id()?,
+            store_id: db.store_id()?,
             incomplete_groups: incomplete_groups(db)?,
         })
     }
@@ -50,7 +50,7 @@ struct NodeRecord {
 /// Returns the groups whose data is in another database, and cannot be rebuilt from `db`.
 pub(crate) fn incomplete_groups(db: &Db) -> Result<Vec<u64>> {
     let mut groups = Vec::new();
-    for group in db.records.groups_with_any_record()? {
+    for group in db.groups_with_any_record()? {
         if has_external_data(db, group)? && !can_rebuild(db, group)? {
             groups.push(group);
         }

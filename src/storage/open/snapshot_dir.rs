@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::StoreOptions;
 use crate::db::Db;
+use crate::db::open::adoption::Adoption;
 use crate::error::{Error, Result};
 use crate::files::changes::write_whole;
 use crate::files::listing::{canonical, list_if_present};
@@ -22,11 +23,13 @@ const INSIDE_STEM: &str = "volume";
 /// The directory is next to the database, unless that is the root of a volume: its neighbours would
 /// not move or survive with it. The directory is then inside the database. In both places, a
 /// directory that the store already uses takes precedence, because mounts can change.
-pub(super) fn default_of_borrowed(db: &Db) -> Result<PathBuf> {
+pub(super) fn default_of_borrowed(adoption: &Adoption) -> Result<PathBuf> {
+    let db = adoption.db();
+
     // Every path to this database must lead to the same snapshots.
-    let path = db.families.path();
+    let path = db.path();
     let database = canonical(path).unwrap_or_else(|_| path.to_owned());
-    let family = db.families.raft_family();
+    let family = db.raft_family();
     let outside = snapshot_dir_of_family(&database, family);
     let inside = snapshot_dir_of_family(&database.join(INSIDE_STEM), family);
 
@@ -37,7 +40,7 @@ pub(super) fn default_of_borrowed(db: &Db) -> Result<PathBuf> {
 
     // The marker counts too, because the records of the files may be lost with the WAL.
     let is_outside_in_use = refers_to_any(db, &snapshot_files(&outside)?)?
-        || (!has_inside && db.marked_writes(&outside)?.is_some());
+        || (!has_inside && adoption.marked_writes(&outside)?.is_some());
     Ok(if is_outside_in_use { outside } else { inside })
 }
 
@@ -89,7 +92,7 @@ pub(super) fn record_owner(db: &Db, options: &StoreOptions) -> Result<()> {
 
 /// Returns the content of this store's `OWNER_FILE`.
 fn owner_text(db: &Db) -> Result<String> {
-    let id = u128::from_be_bytes(db.records.store_id()?);
+    let id = u128::from_be_bytes(db.store_id()?);
     Ok(format!("{id:032x}\n"))
 }
 
@@ -104,7 +107,7 @@ fn refers_to_any(db: &Db, files: &[String]) -> Result<bool> {
         // An unreadable record must not fail the whole store. The open of its group reports it.
         Err(_) => true,
     };
-    Ok(db.records.groups()?.iter().any(has_file_here))
+    Ok(db.groups()?.iter().any(has_file_here))
 }
 
 /// Returns the names of the complete snapshot files in a directory.

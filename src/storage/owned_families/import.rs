@@ -9,13 +9,13 @@ use std::io::{self, Read, Seek};
 use crc32c::{Crc32cReader, Crc32cWriter};
 
 use super::{OwnedFamilies, sst_bytes, sst_data_bytes_max};
-use crate::db::records::application::{RowBuffer, RowChange};
-use crate::db::space::rule::BulkWrite;
+use crate::db::BulkWrite;
 use crate::error::{ErrorKind, Result};
 use crate::format::rows::{self, Decoder};
 use crate::log::batch::request::ImportStep;
 use crate::log::group_state::GroupState;
 use crate::log::safeguards;
+use crate::rows::changes::{RowBuffer, RowChange};
 use crate::snapshots::reference_of;
 use crate::storage::{Batch, RaftMachineStorage};
 
@@ -231,12 +231,12 @@ impl RaftMachineStorage {
     /// rows in the stored export, or all families if it has no rows.
     fn state_families(&self) -> Result<Vec<String>> {
         let db = &self.store.inner.db;
-        let claimed = db.owners.claimed_by(self.group_id());
+        let claimed = db.family_owners().claimed_by(self.group_id());
         if !claimed.is_empty() {
             return Ok(claimed);
         }
 
-        let all = Vec::from_iter(db.families.of_application().cloned());
+        let all = Vec::from_iter(db.application_families().cloned());
         let Some(mut export) = self.open_snapshot()? else {
             return Ok(all);
         };

@@ -3,8 +3,9 @@
 //! Both steps are safe only because the family has no other writer: the replacement of a range by
 //! the keys that it has now, and the record of that range as empty.
 
-use crate::db::records::application::{ApplicationChange, KeyRange, RowChange};
+use crate::rows::changes::{ApplicationChange, RowChange};
 use crate::rows::empty_ranges::EmptyRanges;
+use crate::rows::ranges::KeyRange;
 use crate::rows::reader::DatabaseReader;
 
 /// The most bytes that the deletions of single keys add to a write, for each family.

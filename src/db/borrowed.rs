@@ -1,0 +1,105 @@
+//! A column family of a database that the application has opened.
+//!
+//! The store only writes and syncs there. The owner decides on the options, flushes and WALs, so the
+//! store checks the [`options`], takes a [`claim`] on its family, and detects a gap between two WALs
+//! by a [`chain`]. All records are in that one [`family`], whose space returns by a [`rewrite`].
+
+mod background;
+mod blobs;
+pub(crate) mod chain;
+pub(crate) mod claim;
+mod family;
+pub(crate) mod options;
+mod rewrite;
+
+use std::borrow::Borrow;
+use std::sync::Arc;
+
+use rocksdb::{DB, WriteBatch};
+
+use self::chain::WriteChain;
+use self::claim::FamilyClaim;
+use crate::config::StoreOptions;
+use crate::db::health::SstHealth;
+use crate::db::health::suspensions::Suspensions;
+use crate::db::parts::{Design, Parts};
+use crate::db::records::raw::RawRecords;
+use crate::db::rocks::families::{Families, ROCKSDB_LOCK_FILE, Setup};
+use crate::error::Result;
+use crate::files::listing::canonical;
+use crate::files::presence::Presence;
+use crate::format::write_batch::EncodedBatch;
+use crate::format::write_batch::HEADER_LEN;
+
+use self::background::OwnersWork;
+use self::family::OneFamily;
+
+/// A borrowed database.
+pub(crate) struct Borrowed {
+    pub parts: Parts,
+    pub chain: Arc<WriteChain>,
+    _claim: FamilyClaim,
+}
+
+impl Borrowed {
+    /// Claims `family`, whose options the caller has checked. Writes nothing.
+    pub(crate) fn new(rocks: Arc<DB>, family: &str, options: &StoreOptions) -> Result<Self> {
+        let claim = FamilyClaim::new(&rocks, family)?;
+        let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
+        let families = Families::new(rocks, family, Setup::of_one_family(family));
+
+        let defers_compactions = false;
+        let health = SstHealth::new(
+            &families,
+            Some(Suspensions::until_close()),
+            defers_compactions,
+            options.on_corruption.clone(),
+        );
+        let raw = RawRecords::new(&families, health)?;
+        let closing = Arc::default();
+        let chain = Arc::new(WriteChain::new(&families));
+
+        let design = Design {
+            keeper: chain.clone(),
+            layout: Arc::new(OneFamily::new(&raw, &closing)),
+            background: Box::new(OwnersWork::new(&families)),
+            presence: Presence::of([path.join(ROCKSDB_LOCK_FILE)]),
+            reserve_files: Vec::new(),
+        };
+        Ok(Borrowed {
+            parts: Parts::new(raw, closing, design),
+            chain,
+            _claim: claim,
+        })
+    }
+
+    /// Writes all `batches` in order, atomically and without a sync, as the next link of the chain.
+    pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
+        let Parts { wal, mailbox, .. } = &self.parts;
+        let mut writer = wal.lock();
+        let _timed = writer.begin()?;
+
+        let mut joined = writer.joiner();
+        for batch in batches {
+            // No key changes, so add the whole batch as it is.
+            let all_records = joined.begin(batch.borrow());
+            joined.finish(all_records);
+        }
+        if joined.bytes().len() == HEADER_LEN {
+            return Ok(());
+        }
+
+        let mut batch = WriteBatch::from_data(joined.bytes());
+        let len = joined.bytes().len() as u64;
+        let deletes_records = joined.deletes_records;
+
+        self.chain.extend(&mut batch).map_err(|e| wal.fail(e))?;
+        writer.write(batch, len, || ())?;
+        self.chain.advance();
+
+        if deletes_records {
+            mailbox.post(|events| events.deleted_records = true);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! The column families of the application.
+
+use rocksdb::DB;
+
+use super::Db;
+use crate::db::records::raw::learn_put_tag;
+use crate::error::{Error, Result};
+use crate::format::write_batch::BatchEncoder;
+use crate::rows::changes::ApplicationChange;
+use crate::rows::owners::FamilyOwners;
+use crate::rows::source::{FamilyUse, RowSource};
+
+impl Db {
+    /// Returns the families of the application that the store manages.
+    pub(crate) fn application_families(&self) -> impl Iterator<Item = &String> {
+        self.parts().families.of_application()
+    }
+
+    /// Returns the groups that have claimed families.
+    pub(crate) fn family_owners(&self) -> &FamilyOwners {
+        &self.owners
+    }
+
+    /// Adds changes of rows to `encoder`, in their order. `writer` is the group whose claim makes them;
+    /// only its owner may change a claimed family.
+    pub(crate) fn put_rows(
+        &self,
+        encoder: &mut BatchEncoder,
+        writer: Option<u64>,
+        changes: &[ApplicationChange],
+    ) -> Result<()> {
+        self.owners.check(writer, changes)?;
+        self.row_encoder.encode(self, encoder, changes)
+    }
+}
+
+impl RowSource for Db {
+    fn rocks(&self) -> &DB {
+        Db::rocks(self)
+    }
+
+    fn family_use(&self, family: &str) -> FamilyUse {
+        let families = &self.parts().families;
+        if family == families.raft_family() {
+            FamilyUse::Raft
+        } else if families.is_store_family(family) {
+            FamilyUse::Hidden
+        } else if families.has_known_options(family) {
+            FamilyUse::Rows
+        } else {
+            FamilyUse::RowsWithUnknownOptions
+        }
+    }
+
+    fn takes_plain_keys(&self, family: &str) -> bool {
+        learn_put_tag(self.rocks(), family).is_ok()
+    }
+
+    fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
+        self.parts().health.read_failed(family, error)
+    }
+
+    fn report_slow_scan(&self, family: &str, tombstones: u64) {
+        self.tombstone_costs.add(family, tombstones);
+    }
+}

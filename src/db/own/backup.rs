@@ -1,0 +1,109 @@
+//! Checkpoints of a database in use.
+
+use std::fs;
+use std::path::Path;
+
+use super::Own;
+use crate::db::health::suspensions::Suspensions;
+use crate::db::rocks::compatibility;
+use crate::error::{Error, Result};
+use crate::files::changes::{make_dir, sync_dir};
+use crate::files::incremental;
+use crate::files::incremental::{copy_into, link_into};
+use crate::files::paths::DATABASE_DIR;
+use crate::rocksdb_files::manifest::Manifest;
+use crate::rocksdb_files::options_file::newest_options;
+use crate::rocksdb_files::wals;
+
+use crate::files::sync_marker::{self, slot};
+
+/// Copies the database to the existing directory `dir`, and writes `synced` to the copy's sync
+/// marker. The caller has read `synced` before this call, so the marker cannot claim writes
+/// that the copy lacks.
+pub(crate) fn checkpoint(db: &Own, dir: &Path, synced: &slot::MarkerRecord) -> Result<()> {
+    let parts = &db.parts;
+    // This lock keeps the store from dropping or rewriting SST files during the copy.
+    let _no_rewrite = parts.checkpoint_lock.lock();
+    parts.wal.check_poison()?;
+
+    let path = dir.join(DATABASE_DIR);
+    let copy = || compatibility::checkpoint(&parts.families.rocks, &path, || copy_files(db, &path));
+    if compatibility::CHECKPOINT_FLUSHES {
+        with_flushes(db, copy)?;
+        replace_wal_links(&path)?;
+    } else {
+        copy()?;
+    }
+
+    // The backup has the same corrupt SST files, so its open must check them before RocksDB
+    // compacts them.
+    if !parts.health.corruption().is_empty() {
+        Suspensions::new(dir).create_file();
+    }
+    sync_marker::write_new(dir, synced)
+}
+
+/// Copies the database files in a state that a killed process could have left. RocksDB must not
+/// delete any file meanwhile.
+///
+/// The MANIFEST is copied first, so the WALs, which are copied later, have all writes that its
+/// SST files lack. RocksDB's own checkpoint is unsuitable: it notes the length of each WAL in
+/// advance, and fails if the WAL is shortened when it is closed.
+fn copy_files(db: &Own, to: &Path) -> Result<()> {
+    let parts = &db.parts;
+    let from = parts.families.path();
+    make_dir(to)?;
+
+    // The file CURRENT contains the name of the MANIFEST.
+    copy_into(&from.join("CURRENT"), to)?;
+    let current = to.join("CURRENT");
+    let name = fs::read_to_string(&current).map_err(|e| Error::io("read", &current, e))?;
+    copy_into(&from.join(name.trim_end()), to)?;
+    let state = Manifest::current(to)?.state;
+
+    // List the WALs under the writer's lock, when all but the newest are complete.
+    let writer = parts.wal.lock();
+    let wals = wals::list(&db.wal_files.dir)?;
+    drop(writer);
+
+    if let Some(options) = newest_options(from)? {
+        copy_into(&options, to)?;
+    }
+
+    for (_, wal) in wals.iter().filter(|(number, _)| *number >= state.min_wal) {
+        let bytes = wal.metadata().map_or(0, |metadata| metadata.len());
+        let _reservation = parts.space.reserve_for_backup(to, bytes)?;
+        copy_into(wal, to)?;
+    }
+
+    for number in state.live_ssts.keys() {
+        link_into(&from.join(format!("{number:06}.sst")), to)?;
+    }
+    sync_dir(to)
+}
+
+/// Runs `call`, during which RocksDB may flush the memtables at any moment. Each write
+/// meanwhile first syncs the earlier ones, because RocksDB starts a new WAL without syncing the
+/// old one. No rewrite of SST files may run at the same time.
+///
+/// # Errors
+/// [`Reason::Io`]: space is scarce, so a flush could poison the store or wait forever.
+pub(crate) fn with_flushes(db: &Own, call: impl FnOnce() -> Result<()>) -> Result<()> {
+    let parts = &db.parts;
+    if parts.space.is_scarce() {
+        let full = std::io::ErrorKind::StorageFull.into();
+        return Err(Error::io("flush", parts.families.path(), full));
+    }
+    db.writer.flusher.with_flushes(call)
+}
+
+/// Replaces a checkpoint's hard links to the store's WALs with copies. Unlike SST files, WALs
+/// change: an open cuts off torn writes, and RocksDB overwrites recycled WALs.
+fn replace_wal_links(path: &Path) -> Result<()> {
+    for (_, wal) in wals::list(path)? {
+        let copy = wal.with_extension("copy");
+        incremental::copy(&wal, &copy)?;
+        fs::rename(&copy, &wal).map_err(|e| Error::io("rename", &copy, e))?;
+    }
+    sync_dir(path)
+}

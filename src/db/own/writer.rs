@@ -1,0 +1,153 @@
+//! The writes to a store's own database, and the seals of its segments.
+
+use std::borrow::Borrow;
+use std::sync::Arc;
+
+use rocksdb::WriteBatch;
+
+use super::flush::{Flusher, Switch};
+use super::segments::Segments;
+use super::wal_files::WalFiles;
+use crate::config::StoreOptions;
+use crate::db::flushes::Flushes;
+use crate::db::parts::Parts;
+use crate::db::signals::mailbox::Mailbox;
+use crate::db::wal::{Wal, Writer};
+use crate::error::Result;
+use crate::format::write_batch::HEADER_LEN;
+use crate::format::write_batch::{BatchJoiner, EncodedBatch};
+
+/// Joins the batches of a write, keeps the segment map and the copy of the states in step with it,
+/// and passes it to the WAL. Each switch of the WAL *seals* the newest segment.
+pub(crate) struct SegmentWriter {
+    wal: Arc<Wal>,
+    flushes: Arc<Flushes>,
+    mailbox: Arc<Mailbox>,
+    files: Arc<WalFiles>,
+    segments: Arc<Segments>,
+    pub flusher: Flusher,
+}
+
+impl SegmentWriter {
+    pub(crate) fn new(
+        parts: &Parts,
+        files: &Arc<WalFiles>,
+        segments: &Arc<Segments>,
+        options: &StoreOptions,
+    ) -> Self {
+        SegmentWriter {
+            wal: Arc::clone(&parts.wal),
+            flushes: Arc::clone(&parts.flushes),
+            mailbox: Arc::clone(&parts.mailbox),
+            files: Arc::clone(files),
+            segments: Arc::clone(segments),
+            flusher: Flusher::new(parts, files, options),
+        }
+    }
+
+    /// Writes all `batches` in order and atomically, but does not sync them. May first sync the
+    /// earlier writes and seal the newest segment.
+    ///
+    /// # Errors
+    /// As [`Writer::begin`] and [`Writer::write`].
+    pub(crate) fn write(
+        &self,
+        writer: &mut Writer<'_>,
+        batches: &[impl Borrow<EncodedBatch>],
+    ) -> Result<()> {
+        let _timed = writer.begin()?;
+
+        let bytes = batches
+            .iter()
+            .map(|batch| batch.borrow().bytes().len() as u64)
+            .sum();
+        if let Some(switch) = self.flusher.prepare_write(writer, bytes)? {
+            self.report_seal(&switch);
+        }
+
+        // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
+        // it again, because a poisoned store still serves reads.
+        self.join_and_write(writer, batches)
+            .inspect_err(|_| self.segments.reload_map())
+    }
+
+    #[inline]
+    fn join_and_write(
+        &self,
+        writer: &mut Writer<'_>,
+        batches: &[impl Borrow<EncodedBatch>],
+    ) -> Result<()> {
+        let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
+        let switches = self.flushes.switches();
+
+        // Join the batches into one, with their entries in the segment that is now the newest.
+        let mut joined = writer.joiner();
+        self.segments
+            .join_and_update_map(batches.clone(), switches, &mut joined)
+            .map_err(|e| self.wal.fail(e))?;
+        if joined.bytes().len() == HEADER_LEN {
+            return Ok(());
+        }
+        self.files
+            .notes
+            .add_if_due(&mut joined, self.wal.written_bytes());
+
+        let batch = WriteBatch::from_data(joined.bytes());
+        let len = joined.bytes().len() as u64;
+        let BatchJoiner {
+            range_deletions,
+            deletes_entries,
+            deletes_records,
+            ..
+        } = joined;
+
+        self.flusher.count_write(&batch, range_deletions);
+        writer.write(batch, len, || self.segments.states.update(batches))?;
+        self.files.length.lock().add(switches, len);
+
+        // Tell the reclaimer that there may be disk space to free.
+        if deletes_entries || deletes_records {
+            self.mailbox.post(|events| {
+                events.deleted_entries |= deletes_entries;
+                events.deleted_records |= deletes_records;
+            });
+        }
+        Ok(())
+    }
+
+    /// Seals the newest segment before it is full, and waits until all memtables are in SST files.
+    pub(crate) fn seal(&self) -> Result<()> {
+        // The switch has to wait for an earlier flush and for a sync. Do both before taking the
+        // writer, so that other writes are blocked only briefly.
+        self.flushes.wait_for_flush();
+        self.flusher.sync_if_needed()?;
+
+        let writer = self.wal.lock();
+        self.report_seal(&self.flusher.switch(&writer)?);
+        drop(writer);
+
+        self.flushes.wait_for_flush();
+        Ok(())
+    }
+
+    /// Tells the reclaimer and the log of a sealed segment.
+    #[cold]
+    fn report_seal(&self, switch: &Switch) {
+        self.mailbox.post(|events| events.flushed = true);
+
+        // Without a write since the open, the segment was empty and RocksDB has kept its WAL.
+        if self.wal.written_bytes() == 0 {
+            return;
+        }
+        let segment = self.segments.newest(switch.number);
+        let outcome = if switch.is_complete {
+            "switched the WAL"
+        } else {
+            "postponed the flush of a column family"
+        };
+        log::debug!(
+            "sealed segment {segment} (about {} bytes) and {outcome}",
+            switch.bytes
+        );
+    }
+}

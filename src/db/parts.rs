@@ -1,0 +1,82 @@
+//! The parts that every kind of database has.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::db::flushes::Flushes;
+use crate::db::health::SstHealth;
+use crate::db::records::layout::Layout;
+use crate::db::records::raw::RawRecords;
+use crate::db::rocks::families::Families;
+use crate::db::signals::closing::Closing;
+use crate::db::signals::mailbox::Mailbox;
+use crate::db::space::background::BackgroundWork;
+use crate::db::space::reserve::ReserveFile;
+use crate::db::space::{Sources, Space};
+use crate::db::wal::Wal;
+use crate::db::wal::keeper::WalKeeper;
+use crate::files::presence::Presence;
+
+/// The parts of an open database, each of which uses only those before it.
+///
+/// Invariant: no handle of RocksDB outlives the database that has these parts.
+pub(crate) struct Parts {
+    pub families: Arc<Families>,
+    pub closing: Arc<Closing>,
+    pub mailbox: Arc<Mailbox>,
+    pub health: Arc<SstHealth>,
+    pub wal: Arc<Wal>,
+    pub flushes: Arc<Flushes>,
+    pub raw: Arc<RawRecords>,
+    pub layout: Arc<dyn Layout>,
+    pub space: Space,
+    /// The files whose loss poisons the store.
+    pub presence: Presence,
+    /// Keeps the checkpoint of a backup from overlapping a drop, a move or a rewrite.
+    pub checkpoint_lock: Mutex<()>,
+}
+
+/// All that differs between the [`Parts`] of two kinds of databases.
+pub(crate) struct Design {
+    pub keeper: Arc<dyn WalKeeper>,
+    pub layout: Arc<dyn Layout>,
+    pub background: Box<dyn BackgroundWork>,
+    pub presence: Presence,
+    pub reserve_files: Vec<ReserveFile>,
+}
+
+impl Parts {
+    pub(crate) fn new(raw: Arc<RawRecords>, closing: Arc<Closing>, design: Design) -> Self {
+        let families = Arc::clone(&raw.families);
+        let health = Arc::clone(&raw.health);
+        let mailbox = Arc::default();
+        let wal = Arc::new(Wal::new(&families, &health, Arc::clone(&design.keeper)));
+        let flushes = Arc::new(Flushes::new(&families, &health, &wal, &closing));
+
+        let sources = Sources {
+            families: &families,
+            health: &health,
+            wal: &wal,
+            wal_dir: design.keeper.dir().unwrap_or(families.path()),
+            flushes: &flushes,
+            mailbox: &mailbox,
+            closing: &closing,
+        };
+        let space = Space::new(sources, design.background, design.reserve_files);
+
+        Parts {
+            families,
+            closing,
+            mailbox,
+            health,
+            wal,
+            flushes,
+            raw,
+            layout: design.layout,
+            space,
+            presence: design.presence,
+            checkpoint_lock: Mutex::default(),
+        }
+    }
+}

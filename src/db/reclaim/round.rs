@@ -1,0 +1,283 @@
+//! The rounds of the reclaimer: the order of its work, and the execution of the plan.
+
+use std::time::{Duration, Instant};
+
+use rocksdb::WaitForCompactOptions;
+
+use super::backoff::{PAUSE_PER_MEASUREMENT, TICK};
+use super::plan;
+use super::plan::{Load, Method};
+use super::rewrite::Rewriter;
+use super::stop::must_finish;
+use super::stop::must_stop;
+use crate::db::parts::Parts;
+use crate::db::signals::closing::sleep_briefly;
+use crate::db::signals::mailbox::Events;
+use crate::error::Result;
+use crate::files::changes::sync_dir;
+
+use super::load::{LoadMeter, SpaceState};
+use super::raft_family::RaftFamily;
+use super::recovery::{AfterFullDisk, CorruptionRecheck};
+use super::rows::RowMeasurements;
+use super::target::{Failures, Target};
+use super::tombstones::{Purges, TombstoneCosts};
+
+/// The least time between two rounds.
+const ROUND_PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// The longest time that a step waits for a backup to release the checkpoint lock.
+const CHECKPOINT_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// The work that a database adds to the rounds. By default there is none.
+pub(crate) trait Chores<'a> {
+    /// Writes the records of corrupt SST files again, where they are known. Runs before each round
+    /// and before the close.
+    fn replace_corrupt_ssts(&self) {}
+
+    /// Returns the targets among the SST files of entries.
+    fn entry_targets(&self) -> Result<Vec<Target<'a>>> {
+        Ok(Vec::new())
+    }
+
+    /// Frees the space of the memtables and the WALs for a write that does not fit.
+    fn shrink_wals(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    fn merge_small_ssts(&mut self) {}
+}
+
+pub(crate) struct NoChores;
+
+impl Chores<'_> for NoChores {}
+
+/// The state of the reclaimer's thread.
+pub(crate) struct Rounds<'a, C> {
+    db: &'a dyn Rewriter,
+    parts: &'a Parts,
+    chores: C,
+    /// The pause before the next round.
+    pause: Duration,
+    load: LoadMeter,
+    failures: Failures,
+    raft_family: RaftFamily,
+    rows: RowMeasurements,
+    purges: Purges<'a>,
+    recheck: CorruptionRecheck,
+    after_full_disk: AfterFullDisk,
+}
+
+impl<'a, C: Chores<'a>> Rounds<'a, C> {
+    pub(crate) fn new(db: &'a dyn Rewriter, chores: C, tombstones: &'a TombstoneCosts) -> Self {
+        let parts = db.parts();
+        Rounds {
+            db,
+            parts,
+            chores,
+            pause: Duration::ZERO,
+            load: LoadMeter::new(parts),
+            failures: Failures::default(),
+            raft_family: RaftFamily::new(),
+            rows: RowMeasurements::default(),
+            purges: Purges::new(tombstones),
+            recheck: CorruptionRecheck::default(),
+            after_full_disk: AfterFullDisk::new(parts),
+        }
+    }
+
+    /// Runs rounds until the store is closed or poisoned.
+    pub(crate) fn run(mut self) {
+        loop {
+            let events = self.parts.mailbox.take(self.pause, TICK);
+            if self.parts.wal.check_poison().is_err() {
+                return;
+            }
+
+            if events.deleted_records {
+                self.raft_family.forget_usage();
+            }
+            if events.deleted_entries {
+                self.after_full_disk.retry_soon();
+            }
+
+            self.chores.replace_corrupt_ssts();
+            if events.closed {
+                return self.finish(events);
+            }
+            self.run_round(events);
+        }
+    }
+
+    fn run_round(&mut self, events: Events) {
+        let parts = self.parts;
+        let space = match parts.space.is_scarce() {
+            _ if events.lacks_space => SpaceState::Lacking,
+            true => SpaceState::Scarce,
+            false => SpaceState::Enough,
+        };
+        if space != SpaceState::Enough {
+            parts.space.release_deleted_files();
+        }
+
+        let load = self.load.measure(parts, space);
+        parts.space.plan_application_compactions();
+        if space == SpaceState::Lacking {
+            self.reclaim_for_refused_write(load);
+            parts.mailbox.count_round_for_space();
+        } else {
+            self.reclaim(load);
+            self.chores.merge_small_ssts();
+            self.purges.purge_if_due(self.db);
+        }
+
+        self.recheck.read_if_due(parts);
+        self.after_full_disk.resume(parts);
+    }
+
+    /// Frees as much space as possible for a write that does not fit.
+    fn reclaim_for_refused_write(&mut self, load: Load) {
+        self.failures.retry_named_soon();
+        if let Err(e) = self.chores.shrink_wals() {
+            log::warn!("cannot flush the memtables: {e}");
+        }
+        self.reclaim_all(load);
+    }
+
+    /// Does the work that a close has to wait for. After a full disk, reclaims space and tries to
+    /// restore the reserve files. Otherwise only merges small SST files, and only if a flush has
+    /// added files since the last round.
+    fn finish(mut self, events: Events) {
+        if must_finish(self.parts) {
+            // This is the last chance, so ignore all back-offs and the pause between measurements.
+            self.failures = Failures::default();
+            self.raft_family.end_pause();
+
+            self.reclaim_all(Load::Urgent);
+            self.parts.space.restore_reserve_files();
+        } else if events.flushed {
+            self.chores.merge_small_ssts();
+        }
+    }
+
+    /// Carries out the plan, and waits until the file system shows the result.
+    fn reclaim_all(&mut self, load: Load) {
+        let parts = self.parts;
+        let mut wait = WaitForCompactOptions::default();
+        wait.set_timeout(TICK.as_micros() as u64);
+
+        // Wait for RocksDB, because a new SST file cannot be dropped until it has left level 0.
+        // Ignore a timeout, which a long compaction of the application's families can cause.
+        let _ = parts.families.rocks.wait_for_compact(&wait);
+        parts.space.plan_application_compactions();
+
+        if self.reclaim(load) {
+            // RocksDB deletes the inputs of a compaction only after it has reported its end.
+            let _ = parts.families.rocks.wait_for_compact(&wait);
+        }
+
+        parts.space.release_deleted_files();
+        // Some file systems release the space of deleted files only at a sync of the directory.
+        if let Err(e) = sync_dir(parts.families.path()) {
+            log::warn!("{e}");
+        }
+        parts.space.refresh();
+    }
+
+    /// Carries out the plan for the SST files that exist now. Returns whether a step had an effect.
+    fn reclaim(&mut self, load: Load) -> bool {
+        self.try_reclaim(load).unwrap_or_else(|e| {
+            log::warn!("cannot measure the deleted entries: {e}");
+            false
+        })
+    }
+
+    /// Lists the targets, and reclaims them one by one for as long as the plan chooses one. Returns
+    /// whether a step had an effect. A failed step only starts the back-off of its target, so an
+    /// error means that the targets could not be listed.
+    fn try_reclaim(&mut self, load: Load) -> Result<bool> {
+        let mut targets = self.list_targets(load)?;
+
+        let mut has_any_effect = false;
+        // A target needs at most two steps, a move and a drop. Without this limit, constant writes
+        // could supply new targets forever and keep the thread from its other work.
+        for _ in 0..2 * targets.len() {
+            let Some(target) = self.take_next(&mut targets, load) else {
+                break;
+            };
+
+            // End the round if a backup holds the lock for long, because the measurements of the
+            // targets would be out of date afterwards.
+            let Some(no_checkpoint) = self.parts.checkpoint_lock.try_lock_for(CHECKPOINT_WAIT_MAX)
+            else {
+                break;
+            };
+            let result = (target.step)();
+            drop(no_checkpoint);
+
+            let has_effect = matches!(result, Ok(true));
+            self.failures.record(&target, result);
+            if has_effect {
+                has_any_effect = true;
+                self.recheck.note_deleted_ssts();
+                self.relist_entry_targets(&mut targets)?;
+                self.wait_for_deleter(load);
+            }
+        }
+        Ok(has_any_effect)
+    }
+
+    /// Lists all targets, and forgets the failures of former targets. Also sets the pause before
+    /// the next round, in proportion to the time that the listing of the entries' SST files took.
+    fn list_targets(&mut self, load: Load) -> Result<Vec<Target<'a>>> {
+        let start = Instant::now();
+        let mut targets = self.chores.entry_targets()?;
+        self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(ROUND_PAUSE_MIN, TICK);
+
+        targets.extend(self.rows.targets(self.db));
+        self.failures.forget_former(&targets);
+        targets.extend(self.raft_family.measure(self.db, load, &self.failures));
+        Ok(targets)
+    }
+
+    /// Removes the target that the plan chooses, unless the thread has to stop. Also removes those
+    /// in a back-off.
+    fn take_next(&self, targets: &mut Vec<Target<'a>>, load: Load) -> Option<Target<'a>> {
+        targets.retain(|target| self.failures.is_ready(target));
+        let candidates: Vec<_> = targets.iter().map(|target| target.candidate).collect();
+
+        let position = plan::next_step(&candidates, load, self.db.segment_bytes())?;
+        if must_stop(self.parts) {
+            return None;
+        }
+        Some(targets.remove(position))
+    }
+
+    /// Lists the SST files of entries again, since a step may have changed them. Keeps the other
+    /// targets, whose measurement needs a scan.
+    fn relist_entry_targets(&self, targets: &mut Vec<Target<'a>>) -> Result<()> {
+        targets.retain(|target| {
+            matches!(
+                target.candidate.method,
+                Method::RewriteRecords | Method::RewriteApplication
+            )
+        });
+        targets.extend(self.chores.entry_targets()?);
+        Ok(())
+    }
+
+    /// Waits for at most a tick while the deleter has a backlog, so that the many drops after a
+    /// large compaction of a log do not overflow its queue. If space is needed, the deleter frees
+    /// its files at once instead.
+    fn wait_for_deleter(&self, load: Load) {
+        let space = &self.parts.space;
+        let start = Instant::now();
+        if load == Load::Refused || space.is_scarce() {
+            space.release_deleted_files();
+        }
+
+        while space.deleter().has_backlog() && !must_stop(self.parts) && start.elapsed() < TICK {
+            sleep_briefly();
+        }
+    }
+}

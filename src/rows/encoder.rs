@@ -1,0 +1,168 @@
+//! Encodes changes of the application's column families.
+//!
+//! RocksDB deletes only ranges with an end, and no key is the highest. If a range has no upper
+//! bound, the store therefore makes up an *open end*: a key that consists of more 0xFF bytes than
+//! any key of the application begins with, and thus sorts after them all.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use rocksdb::{ReadOptions, WriteBatch};
+
+use super::ranges::KeyRange;
+use crate::error::{Error, Reason, Result};
+use crate::format::limits::check_len;
+
+use super::changes::{ApplicationChange, RowChange, SHORTEST_OPEN_END};
+use super::source::{FamilyUse, RowSource, readable_family};
+use crate::format::write_batch::{self, BatchEncoder};
+
+/// A range deletion of the application counts as this many towards the limit per memtable. The
+/// application's ranges can overlap, and RocksDB 11.8 then needs quadratic time: 2,000 nested
+/// ranges delayed an open by 3 seconds.
+const RANGE_WEIGHT: u32 = 4;
+
+/// Encodes the rows of one database, and keeps their open end.
+#[derive(Default)]
+pub(crate) struct RowEncoder {
+    /// The number of 0xFF bytes in the open end. It is 0 as long as the default length is enough.
+    open_end_len: AtomicUsize,
+    /// The families whose stored keys `open_end_len` covers.
+    searched_families: Mutex<BTreeSet<String>>,
+}
+
+impl RowEncoder {
+    /// Adds changes of the application's data to `encoder`, in their order.
+    ///
+    /// # Errors
+    /// A family does not exist, belongs to the store or takes no plain keys, a key or value is too
+    /// long, or `end_of` fails for a range.
+    pub(crate) fn encode(
+        &self,
+        db: &dyn RowSource,
+        encoder: &mut BatchEncoder,
+        changes: &[ApplicationChange],
+    ) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let bytes: usize = changes.iter().map(ApplicationChange::len_max).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
+        let mut checked_family = None;
+        for change in changes {
+            let family = &change.family;
+            let handle = readable_family(db, family)?;
+            if checked_family != Some(family) {
+                check_writable(db, family)?;
+                checked_family = Some(family);
+            }
+            for len in change.field_lens() {
+                check_len("key or value", len)?;
+            }
+
+            match &change.change {
+                RowChange::Put { key, value } => {
+                    self.extend_open_end(key);
+                    batch.put_cf(&handle, key, value);
+                }
+                RowChange::PutAll(buffer) => {
+                    for (key, value) in buffer.rows() {
+                        self.extend_open_end(key);
+                        batch.put_cf(&handle, key, value);
+                    }
+                }
+                RowChange::Delete { key } => batch.delete_cf(&handle, key),
+                RowChange::DeleteRange(range) => {
+                    // RocksDB would log an empty range without storing it, and fail at a reversed
+                    // one.
+                    let end = self.end_of(db, family, range)?;
+                    if range.start < end {
+                        batch.delete_range_cf(&handle, &range.start, &end);
+                        encoder.count_range_deletions(RANGE_WEIGHT);
+                    }
+                }
+            }
+        }
+
+        encoder.append(batch.data());
+        Ok(())
+    }
+
+    /// Lengthens the open end, if necessary, so that it sorts after `key`. This happens when a put
+    /// is encoded, so that a later deletion covers the key even while its write is still queued.
+    fn extend_open_end(&self, key: &[u8]) {
+        if key.starts_with(&SHORTEST_OPEN_END) {
+            let run_len = key.iter().take_while(|byte| **byte == u8::MAX).count();
+            self.open_end_len.fetch_max(run_len + 1, Ordering::SeqCst);
+        }
+    }
+
+    /// Returns the key at which the deletion of a range ends: its upper bound, or else the open
+    /// end. Refuses all ranges if the order of the keys is unknown.
+    fn end_of(&self, db: &dyn RowSource, family: &str, range: &KeyRange) -> Result<Vec<u8>> {
+        // Under the owner's comparator, the range could be reversed, which fails the whole
+        // database.
+        if db.family_use(family) == FamilyUse::RowsWithUnknownOptions {
+            let reason = "the store does not know the order of the keys after open_with_db; delete \
+                          them one by one";
+            return Err(Error::invalid("range", reason));
+        }
+
+        if let Some(end) = &range.end {
+            return Ok(end.clone());
+        }
+
+        // Search the stored keys of a family only once, because each search sorts all range
+        // deletions of the memtable. Later puts extend the open end themselves.
+        let mut searched_families = self.searched_families.lock();
+        if !searched_families.contains(family) {
+            self.extend_open_end_past_stored_keys(db, family)?;
+            searched_families.insert(family.to_owned());
+        }
+
+        let len = self.open_end_len.load(Ordering::SeqCst);
+        Ok(vec![u8::MAX; len.max(SHORTEST_OPEN_END.len())])
+    }
+
+    /// Lengthens the open end, if necessary, so that it sorts after all stored keys of a family,
+    /// including keys that were written before the store was opened.
+    fn extend_open_end_past_stored_keys(&self, db: &dyn RowSource, family: &str) -> Result<()> {
+        // Lower keys sort before any open end already, so the search leaves them out.
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(SHORTEST_OPEN_END);
+        let handle = readable_family(db, family)?;
+        let mut rows = db.rocks().raw_iterator_cf_opt(&handle, options);
+        rows.seek_to_last();
+        rows.status().map_err(|e| db.read_failed(family, e))?;
+
+        // If the search has found no key, the empty key leaves the open end as it is.
+        self.extend_open_end(rows.key().unwrap_or_default());
+        Ok(())
+    }
+}
+
+/// Refuses a family of the store, and one in which RocksDB would not write a key as it is.
+///
+/// If the family has timestamps, a batch gives the key the timestamp 0, so any earlier write
+/// hides the change. A batch leaves the change out if that family is the default one, or has
+/// `disallow_memtable_writes`, and the C interface discards this error (`WriteBatch::Put`).
+/// The owner can replace a family at any time, so each write tries a sample.
+fn check_writable(db: &dyn RowSource, family: &str) -> Result<()> {
+    match db.family_use(family) {
+        FamilyUse::Raft | FamilyUse::Hidden => {
+            let family = family.to_owned();
+            return Err(Error(Reason::ColumnFamily { family }));
+        }
+        FamilyUse::Rows => return Ok(()),
+        FamilyUse::RowsWithUnknownOptions if db.takes_plain_keys(family) => return Ok(()),
+        FamilyUse::RowsWithUnknownOptions => {}
+    }
+
+    let reason = format!(
+        "the column family {family:?} has timestamps or disallow_memtable_writes, so this \
+             change would have no effect; write to it directly in RocksDB, or use another family"
+    );
+    Err(Error::invalid("family", reason))
+}

@@ -1,0 +1,52 @@
+//! The database, as the rows see it.
+
+use rocksdb::{AsColumnFamilyRef, DB};
+
+use crate::error::{Error, Reason, Result};
+
+/// What a column family is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FamilyUse {
+    /// The raft family, which the application may read.
+    Raft,
+    /// Another family of raft records, which the application cannot name.
+    Hidden,
+    /// Rows, with the options that the store has chosen.
+    Rows,
+    /// Rows, with options of the application. The keys can have timestamps, or any order.
+    RowsWithUnknownOptions,
+}
+
+/// An open database that has rows.
+pub(crate) trait RowSource: Sync {
+    /// Returns RocksDB's handle, which serves only for reads.
+    fn rocks(&self) -> &DB;
+
+    fn family_use(&self, family: &str) -> FamilyUse;
+
+    /// Returns whether a write batch stores the keys of this family as they are.
+    fn takes_plain_keys(&self, family: &str) -> bool;
+
+    /// Converts RocksDB's error from a read of `family`, and records the corruption that it shows.
+    fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error;
+
+    /// Learns that a scan of `family` was slowed down by this many tombstones.
+    fn report_slow_scan(&self, family: &str, tombstones: u64);
+}
+
+/// Returns the handle of a column family that the application may read: one of its own, or the
+/// raft family.
+///
+/// # Errors
+/// [`Reason::ColumnFamily`]: the database has no such column family.
+pub(super) fn readable_family<'a>(
+    db: &'a dyn RowSource,
+    family: &str,
+) -> Result<impl AsColumnFamilyRef + use<'a>> {
+    match db.rocks().cf_handle(family) {
+        Some(handle) if db.family_use(family) != FamilyUse::Hidden => Ok(handle),
+        _ => Err(Error(Reason::ColumnFamily {
+            family: family.to_owned(),
+        })),
+    }
+}
