@@ -127,11 +127,6 @@ pub fn resident() -> Result<u64> {
     status_kib("VmRSS:")
 }
 
-/// Returns the resident memory of this process in KiB, without its code and other mapped files.
-pub fn anonymous_resident() -> Result<u64> {
-    status_kib("RssAnon:")
-}
-
 /// Returns the highest resident memory of this process so far, in KiB.
 pub fn peak_resident() -> Result<u64> {
     status_kib("VmHWM:")

@@ -12,9 +12,7 @@ mod child;
 mod clients;
 mod contenders;
 mod entries;
-mod heap;
 mod logs;
-mod memory;
 mod scenarios;
 mod settings;
 mod soak;
@@ -27,6 +25,12 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::args::{CompareArgs, SoakArgs};
+
+/// The benchmark uses jemalloc, as TiKV does. Contenders with a writer thread free memory that
+/// other threads have allocated, which causes lock contention in glibc's allocator.
+#[cfg(not(feature = "system-allocator"))]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Measures raft-rocks and its peers on this machine.
 #[derive(Parser)]
@@ -47,8 +51,6 @@ enum Command {
         #[arg(default_value = "target/bench/compare.tsv")]
         results: PathBuf,
     },
-    /// Measures the memory of a restart, of the indexes of rows, and of asynchronous reads
-    Memory(memory::MemoryArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
     /// Compares storage engines, or builds of this one, under a steady load and at their start
@@ -56,9 +58,6 @@ enum Command {
     /// Runs one contender of `steady` once
     #[command(hide = true)]
     SteadyRun(steady::RunArgs),
-    /// Measures one case of `memory`
-    #[command(hide = true)]
-    MemoryRun(memory::RunArgs),
     /// Runs one load of scripts/instructions
     #[command(hide = true)]
     Child(child::Task),
@@ -68,11 +67,9 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
-        Command::Memory(args) => memory::run(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),
         Command::SteadyRun(args) => steady::run(&args),
-        Command::MemoryRun(args) => memory::measure(&args),
         Command::Child(task) => child::run(&task),
     };
 

@@ -163,20 +163,6 @@ fn compare_refuses_invalid_selection() {
     assert!(!dir.path().join("compare.tsv").exists());
 }
 
-/// The command fails if a node does not apply its log, or if a read is not deferred.
-#[test]
-fn memory_prints_a_line_for_each_case() {
-    let dir = new_dir();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
-    command.args(["memory", "--percent=1", "--dir"]);
-
-    let output = command.arg(dir.path()).output().unwrap();
-
-    assert!(output.status.success(), "{output:?}");
-    let table = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(table.lines().skip(2).count(), 3, "{table}");
-}
-
 #[test]
 fn soak_runs_on_a_minimal_load() {
     let dir = new_dir();
