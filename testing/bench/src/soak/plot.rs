@@ -6,7 +6,7 @@ use anyhow::Result;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
-use super::{RESOURCES, Resource, Round, Usage};
+use super::usage::{RESOURCES, Resource, Round, Usage};
 
 /// The rows and columns of charts, one for each resource.
 const GRID: (usize, usize) = (2, 2);
