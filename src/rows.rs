@@ -1,7 +1,7 @@
 //! The rows in the application's column families.
 //!
-//! - [`changes`] are puts and deletions of rows and of [`ranges`] of keys. The [`encoder`] adds them
-//!   to a write, if the [`owners`] of their families allow it.
+//! - [`changes`] are puts and deletions of rows and of [`ranges`] of keys. The [`encoder`] adds
+//!   them to a write, if the [`owners`] of their families allow it.
 //! - The [`reader`] gets rows, and [`scan`]s them. It skips [`empty_ranges`], and counts the
 //!   [`tombstones`] that it passes.
 //!

@@ -1,8 +1,9 @@
 //! A column family of a database that the application has opened.
 //!
-//! The store only writes and syncs there. The owner decides on the options, flushes and WALs, so the
-//! store checks the [`options`], takes a [`claim`] on its family, and detects a gap between two WALs
-//! by a [`chain`]. All records are in that one [`family`], whose space returns by a [`rewrite`].
+//! The store only writes and syncs there. The owner decides on the options, flushes and WALs, so
+//! the store checks the [`options`], takes a [`claim`] on its family, and detects a gap between two
+//! WALs by a [`chain`]. All records are in that one [`family`], whose space returns by a
+//! [`rewrite`].
 
 mod background;
 mod blobs;

@@ -2,8 +2,8 @@
 //!
 //! # Writes
 //! The [`writer`] joins the batches of a write, updates the [`segments`], and calls the WAL. Before
-//! that, [`flush`] may switch to a new WAL, by the counts of [`switch`]. The [`wal_files`] take part
-//! in each sync, with their sync [`notes`] and the zeros that add to their [`length`].
+//! that, [`flush`] may switch to a new WAL, by the counts of [`switch`]. The [`wal_files`] take
+//! part in each sync, with their sync [`notes`] and the zeros that add to their [`length`].
 //!
 //! # Other work
 //! - [`upkeep`] is the work of the reclaimer, and [`background`] the space for that of RocksDB.

@@ -2,11 +2,11 @@
 //!
 //! # Normal path
 //! The thread works in *rounds* ([`round`]). A round begins after a deletion or a flush, and at
-//! least once per [`TICK`](backoff::TICK). It lists the [*targets*](target), which are the SST files
-//! and families that may have dead bytes, and reclaims those that the [`plan`] chooses for the
-//! present [`load`]. Then it merges small SST files, purges the [`tombstones`] that slow scans down,
-//! and ends the measures against a full disk or corruption ([`recovery`]). The targets follow from
-//! the SST files and the segment map, so a restart loses no work.
+//! least once per [`TICK`](backoff::TICK). It lists the [*targets*](target), which are the SST
+//! files and families that may have dead bytes, and reclaims those that the [`plan`] chooses for
+//! the present [`load`]. Then it merges small SST files, purges the [`tombstones`] that slow scans
+//! down, and ends the measures against a full disk or corruption ([`recovery`]). The targets follow
+//! from the SST files and the segment map, so a restart loses no work.
 //!
 //! [`raft_family`] and [`rows`] measure their targets by a scan, and free them by a [`rewrite`]. A
 //! database with segments adds its drops, moves and merges as [`Chores`](round::Chores).

@@ -105,9 +105,9 @@ impl<'a> Writer<'a> {
         BatchJoiner::new(&mut self.buffer)
     }
 
-    /// Writes a batch to RocksDB, and passes it on to the kernel, so that it survives the end of the
-    /// process. Calls `on_readable` in between, as soon as reads can find the batch. The statistics
-    /// count `len` bytes.
+    /// Writes a batch to RocksDB, and passes it on to the kernel, so that it survives the end of
+    /// the process. Calls `on_readable` in between, as soon as reads can find the batch. The
+    /// statistics count `len` bytes.
     ///
     /// # Errors
     /// Whether the changes reached the disk is unknown; the handle is poisoned. The error can be
@@ -250,8 +250,8 @@ impl Wal {
         }
     }
 
-    /// Poisons the store after `error`, and returns the error for the caller: that of a full disk if
-    /// one has caused the first failure, and otherwise `error` itself.
+    /// Poisons the store after `error`, and returns the error for the caller: that of a full disk
+    /// if one has caused the first failure, and otherwise `error` itself.
     #[cold]
     pub(crate) fn fail(&self, error: Error) -> Error {
         self.poison_with(PoisonCause::from(&error));

@@ -5,7 +5,8 @@ use rocksdb::{Direction, PerfContext, PerfMetric};
 /// The tombstones that a scan may pass at no cost, in addition to one for each row.
 const FREE_TOMBSTONES: u64 = 128;
 
-/// Returns how many of the `tombstones` that a scan has passed to return `rows` have slowed it down.
+/// Returns how many of the `tombstones` that a scan has passed to return `rows` have slowed it
+/// down.
 pub(super) fn costly_tombstones(tombstones: u64, rows: u64) -> u64 {
     tombstones.saturating_sub(FREE_TOMBSTONES + rows)
 }

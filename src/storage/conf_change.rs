@@ -19,7 +19,8 @@ use crate::log::member_history::ObservedChange;
 /// refuse any other members, for each index up to the next change. If you have recorded the index
 /// before this call, it corrects the stored members.
 ///
-/// The call [decodes](decode_conf_change) the change, and adds three steps to `RawNode::apply_conf_change`:
+/// The call [decodes](decode_conf_change) the change, and adds three steps to
+/// `RawNode::apply_conf_change`:
 /// - It syncs the commit of the entry. A restarted node could otherwise wait for removed voters.
 /// - It skips a change that raft-rs refuses, such as the removal of the last voter, and logs a
 ///   warning. Every node refuses the same changes, and the members stay as they were.

@@ -86,8 +86,8 @@ impl Db {
         self.parts().health.findings()
     }
 
-    /// Reads about `bytes_max` bytes of SST files. Returns the position of the next step, or `None` at
-    /// the end of a pass.
+    /// Reads about `bytes_max` bytes of SST files. Returns the position of the next step, or `None`
+    /// at the end of a pass.
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,

@@ -241,8 +241,8 @@ impl Db {
         entries::put_entries(changes, self.entry_key(group), group, first, records)
     }
 
-    /// Adds the deletion of entries to `changes`. More than `one_by_one_max` entries may get a range
-    /// tombstone.
+    /// Adds the deletion of entries to `changes`. More than `one_by_one_max` entries may get a
+    /// range tombstone.
     pub(crate) fn delete_entries(
         &self,
         changes: &mut BatchEncoder,

@@ -21,8 +21,8 @@ impl Db {
         &self.owners
     }
 
-    /// Adds changes of rows to `encoder`, in their order. `writer` is the group whose claim makes them;
-    /// only its owner may change a claimed family.
+    /// Adds changes of rows to `encoder`, in their order. `writer` is the group whose claim makes
+    /// them; only its owner may change a claimed family.
     pub(crate) fn put_rows(
         &self,
         encoder: &mut BatchEncoder,

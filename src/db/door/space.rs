@@ -1,5 +1,5 @@
-//! The admission of writes to the disk, and the sizes of the files. [`Space`](crate::db::space::Space)
-//! has the details of each call.
+//! The admission of writes to the disk, and the sizes of the files.
+//! [`Space`](crate::db::space::Space) has the details of each call.
 
 use std::path::Path;
 
@@ -10,8 +10,8 @@ use crate::error::Result;
 
 /// # Admission
 impl Db {
-    /// Admits a write, and waits a few seconds for the reclaimer if it does not fit. The caller calls
-    /// [`release`](Self::release) once RocksDB has the write.
+    /// Admits a write, and waits a few seconds for the reclaimer if it does not fit. The caller
+    /// calls [`release`](Self::release) once RocksDB has the write.
     #[inline]
     pub(crate) fn admit(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.parts().space.admit(write, bytes)
@@ -71,7 +71,8 @@ impl Db {
 
 /// # Reclaiming
 impl Db {
-    /// Begins to free the space of all earlier deletions, and returns the round that completes this.
+    /// Begins to free the space of all earlier deletions, and returns the round that completes
+    /// this.
     pub(crate) fn begin_reclaim(&self) -> u64 {
         self.parts().space.begin_reclaim()
     }
@@ -95,7 +96,8 @@ impl Db {
 
 /// # Sizes
 impl Db {
-    /// Returns the size of the files in the store's families, also of those that only a reader keeps.
+    /// Returns the size of the files in the store's families, also of those that only a reader
+    /// keeps.
     pub(crate) fn log_bytes(&self) -> u64 {
         let families = &self.parts().families;
         families.store_sst_bytes() + families.store_blob_bytes()

@@ -43,8 +43,8 @@ impl Suspensions {
         }
     }
 
-    /// Creates an empty list whose suspensions last until the close, and are not recorded. The store
-    /// must not switch on compactions that the owner of its database may want off.
+    /// Creates an empty list whose suspensions last until the close, and are not recorded. The
+    /// store must not switch on compactions that the owner of its database may want off.
     pub(crate) fn until_close() -> Self {
         Suspensions {
             file: None,

@@ -91,8 +91,8 @@ impl AwaitedFlush {
         was_awaited
     }
 
-    /// Runs `flush`, with which the store itself empties a memtable. The awaited flush can no longer
-    /// be recognised by that, so its wait lasts as long as its announcement.
+    /// Runs `flush`, with which the store itself empties a memtable. The awaited flush can no
+    /// longer be recognised by that, so its wait lasts as long as its announcement.
     pub(crate) fn with_other_flush<T>(&self, flush: impl FnOnce() -> T) -> T {
         let mut end = self.end.lock();
         if end.is_some() {

@@ -98,7 +98,8 @@ impl Flusher {
         self.start_switch()
     }
 
-    /// Syncs the old WAL. A store with a memory budget also waits until no family has to be skipped.
+    /// Syncs the old WAL. A store with a memory budget also waits until no family has to be
+    /// skipped.
     fn prepare_switch(&self) -> Result<()> {
         self.wal.sync()?;
         if self.counts.has_budget() {
@@ -107,11 +108,12 @@ impl Flusher {
         Ok(())
     }
 
-    /// Starts a new WAL, and the flushes in the background, so that RocksDB can recycle the old WAL.
+    /// Starts a new WAL, and the flushes in the background, so that RocksDB can recycle the old
+    /// WAL.
     ///
     /// The switch is *partial* if it skips a family whose compactions have fallen behind. That
-    /// family's memtable keeps growing, so RocksDB may start a new WAL by itself. A switch therefore
-    /// stays due, and each later write syncs the earlier writes.
+    /// family's memtable keeps growing, so RocksDB may start a new WAL by itself. A switch
+    /// therefore stays due, and each later write syncs the earlier writes.
     fn start_switch(&self) -> Result<Switch> {
         let bytes = self.counts.bytes_since_switch();
         let number = self.flushes.count_switch();
@@ -188,7 +190,8 @@ impl Flusher {
         self.with_announcement(self.awaited.announce_one(family), call)
     }
 
-    /// Like [`with_one_flush`](Self::with_one_flush), for a call that may flush any number of times.
+    /// Like [`with_one_flush`](Self::with_one_flush), for a call that may flush any number of
+    /// times.
     pub(crate) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         self.with_announcement(self.awaited.announce_many(), call)
     }
@@ -198,7 +201,8 @@ impl Flusher {
         _announcement: Announcement<'_>,
         call: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        // A write that is already under way may have missed the announcement, so sync on its behalf.
+        // A write that is already under way may have missed the announcement, so sync on its
+        // behalf.
         self.sync_if_needed()?;
         let result = call();
 

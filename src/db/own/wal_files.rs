@@ -13,7 +13,8 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::SyncMarker;
 use crate::rocksdb_files::wals;
 
-/// The state of a WAL whose files belong to the store. Its positions are RocksDB's sequence numbers.
+/// The state of a WAL whose files belong to the store. Its positions are RocksDB's sequence
+/// numbers.
 pub(crate) struct WalFiles {
     families: Arc<Families>,
     pub dir: PathBuf,

@@ -21,8 +21,8 @@ pub(crate) trait Layout: Send + Sync {
     /// Returns the encoded key for a put of a state.
     fn state_key(&self, group: u64, meta: Meta) -> PutKey;
 
-    /// Adds the deletion of entries to `changes`. A layout that writes the tombstones at once uses a
-    /// range tombstone for more than `one_by_one_max` entries.
+    /// Adds the deletion of entries to `changes`. A layout that writes the tombstones at once uses
+    /// a range tombstone for more than `one_by_one_max` entries.
     fn delete_entries(
         &self,
         changes: &mut BatchEncoder,

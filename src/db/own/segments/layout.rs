@@ -39,7 +39,8 @@ impl Layout for Segments {
         indexes: Range<u64>,
         _one_by_one_max: u64,
     ) -> Result<()> {
-        // This adds no record to the batch, only a note for the writer, which chooses the tombstones.
+        // This adds no record to the batch, only a note for the writer, which chooses the
+        // tombstones.
         changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
         Ok(())
     }

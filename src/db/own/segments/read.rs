@@ -108,7 +108,6 @@ impl Segments {
     /// the scan.
     pub(crate) fn scan_extents(
         &self,
-
         group: u64,
         mut indexes: Range<u64>,
         cache_use_for: impl Fn(u64) -> CacheUse,
