@@ -1,8 +1,8 @@
 //! The options that `open_with_db` accepts in a database of the application.
 //!
-//! `src/db/borrowed/options/table.rs` classifies each option of RocksDB. The store refuses a *doubtful*
-//! value unless `accepted_db_options` names the option, and always refuses an *unsafe* one. The
-//! values that the table calls tested run here against the model of the storage.
+//! `src/db/borrowed/options/table.rs` classifies each option of RocksDB. The store refuses a
+//! *doubtful* value unless `accepted_db_options` names the option, and always refuses an *unsafe*
+//! one. The values that the table calls tested run here against the model of the storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

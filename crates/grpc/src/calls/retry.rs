@@ -11,7 +11,8 @@ use tokio::time::{Instant, timeout};
 use super::attempt::Call;
 use crate::error::{ErrorKind, Result};
 
-/// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends it.
+/// The back-off before the first retry. It doubles up to a tick, and a change of the leader ends
+/// it.
 const FIRST_BACKOFF: Duration = Duration::from_millis(2);
 
 /// Says whether an attempt with an unknown outcome may be retried.
