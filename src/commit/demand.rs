@@ -30,6 +30,7 @@ pub(crate) struct Demand {
 
 impl Demand {
     /// Returns the demand of one write that has the contents of both.
+    #[inline]
     pub(crate) fn plus(self, other: Demand) -> Demand {
         Demand {
             bytes: self.bytes + other.bytes,

@@ -19,12 +19,11 @@
 //! 1. A [`BatchEncoder`] collects the records. Next to their bytes, it lists which state records
 //!    and entries they change, so that later steps need not parse the whole batch.
 //! 2. [`BatchEncoder::finish`] returns an immutable [`EncodedBatch`], which goes to the group
-//!    commit. [`join`] combines several such batches into one.
+//!    commit.
 //! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of
 //!    a group commit, corrects the segment number in the keys of entries that were encoded for an
 //!    earlier segment, and inserts the changes of the segment map.
 
-use std::borrow::Borrow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -182,7 +181,7 @@ impl Default for BatchEncoder {
 
 impl BatchEncoder {
     /// Returns an empty batch with capacity for `records_len` bytes of records.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn with_capacity(records_len: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEADER_LEN + records_len);
         bytes.extend_from_slice(&[0; HEADER_LEN]);
@@ -246,7 +245,7 @@ impl BatchEncoder {
 
     /// Notes a change of entries, so that [`EncodedBatch::entries`] returns it. The puts of the
     /// change are all records from position `start` to the present end of the batch.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn list_entries(
         &mut self,
         group: u64,
@@ -323,7 +322,7 @@ impl BatchEncoder {
     }
 
     /// Writes the count of records to the header, and returns the immutable batch.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
 
@@ -389,40 +388,6 @@ impl EncodedBatch {
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
-}
-
-/// Returns one batch with the records of all `batches`, in order.
-pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
-    let batches = batches.iter().map(Borrow::borrow);
-    let total_len = batches.clone().map(|batch| batch.bytes.len()).sum();
-    let state_count = batches.clone().map(|batch| batch.states.len()).sum();
-
-    let mut joined = BatchEncoder::with_capacity(total_len);
-    joined.entries.reserve_exact(batches.len());
-    joined.states.reserve_exact(state_count);
-
-    for batch in batches {
-        // The records of this batch follow those already joined, so their positions shift.
-        let shift = joined.bytes.len() - HEADER_LEN;
-        let shifted = |place: &Range<usize>| place.start + shift..place.end + shift;
-        for change in &batch.states {
-            let place = change.place.as_ref().map(shifted);
-            joined.states.push(StateChange { place, ..*change });
-        }
-        for change in &batch.entries {
-            let place = shifted(&change.place);
-            joined.entries.push(EntryChange {
-                place,
-                ..change.clone()
-            });
-        }
-
-        joined.append(&batch.bytes);
-        joined.has_deletions |= batch.has_deletions;
-        joined.range_deletions += batch.range_deletions;
-    }
-
-    joined.finish()
 }
 
 /// Builds the batch that the writer passes to RocksDB from the batches of several writes.
@@ -660,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn join_keeps_all_records_in_order() {
+    fn joiner_keeps_all_records_in_order() {
         let batch = |key: &[u8]| {
             let mut changes = BatchEncoder::default();
             put(&mut changes, key, b"v");
@@ -672,17 +637,14 @@ mod tests {
         put(&mut expected, b"a", b"v");
         put(&mut expected, b"bc", b"v");
 
-        let joined = join(&all);
-        assert_eq!(joined.bytes(), expected.finish().bytes());
-
-        // `BatchJoiner` gives the same bytes, even in a buffer with old content.
+        // The old content of the buffer does not matter.
         let mut buffer = vec![7; 99];
         let mut for_writer = BatchJoiner::new(&mut buffer);
         for batch in &all {
             let cursor = for_writer.begin(batch);
             for_writer.finish(cursor);
         }
-        assert_eq!(joined.bytes(), for_writer.bytes());
+        assert_eq!(expected.finish().bytes(), for_writer.bytes());
     }
 
     /// A batch is encoded for segment 4. Writing it to segment 4 leaves the buffer unused, and
@@ -717,23 +679,20 @@ mod tests {
         }
     }
 
-    /// Groups 1 and 3 put a state record, and group 2 deletes one. The joined batch must list the
-    /// same changes, although the records have moved to other positions.
+    /// Groups 1 and 3 put a state record, and group 2 deletes one.
     #[test]
-    fn join_keeps_the_changed_states() {
+    fn batch_lists_the_changed_states_of_all_groups() {
         let meta = Meta::LastIndex;
-        let batch = |group, value: Option<&[u8]>| {
-            let mut changes = BatchEncoder::default();
-            let place = value.map(|value| put(&mut changes, b"key", value));
-            changes.list_state(StateChange { group, meta, place });
-            changes.finish()
-        };
         let all: [(u64, Option<&[u8]>); 3] = [(1, Some(b"a")), (2, None), (3, Some(b"bc"))];
 
-        let joined = join(&all.map(|(group, value)| batch(group, value)));
+        let mut changes = BatchEncoder::default();
+        for (group, value) in all {
+            let place = value.map(|value| put(&mut changes, b"key", value));
+            changes.list_state(StateChange { group, meta, place });
+        }
 
         let expected = all.map(|(group, value)| (group, meta, value));
-        assert!(joined.states().eq(expected));
+        assert!(changes.finish().states().eq(expected));
     }
 
     #[test]

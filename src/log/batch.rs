@@ -8,8 +8,9 @@
 //! 3. The outcome is [`encoded`]: the *changes*, which are the bytes for RocksDB, and the effect on
 //!    the state in memory.
 //!
-//! [`encode`] takes these steps and writes nothing. It returns the outcome, or refuses the whole
-//! write. Plain appends skip the draft; see [`extension`].
+//! [`encode`] takes these steps and writes nothing. It puts the changes of any number of groups
+//! into one [`buffer`], and refuses all of them if one is invalid. Plain appends skip the draft; see
+//! [`extension`].
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
 //! docs/store/contract.md.
@@ -18,7 +19,9 @@
 //! truncation, entries, hard state, commit index, rewind, configuration and applied index, created
 //! snapshot, compaction.
 
+mod buffer;
 mod checks;
+pub(crate) mod comparison;
 mod demand;
 mod draft;
 pub(crate) mod encode;

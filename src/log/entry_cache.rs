@@ -1,7 +1,7 @@
 //! A cache of the latest entries of a log, within a memory budget that all logs share. Does no I/O.
 //!
 //! raft-rs reads the latest entries again to send them to followers and to apply them. Older ones
-//! come from RocksDB. The cache shares the encoded bytes of the writes and copies no entry.
+//! come from RocksDB. The cache keeps the encoded bytes of the writes, and a read shares them.
 //!
 //! The cache adds and evicts whole *chunks*, each with the entries of one append. Eviction has two
 //! steps. A chunk first *expires*, which means that the [`budget`] stops counting it. It is dropped
@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use raft::eraftpb::Entry;
 use smallvec::SmallVec;
 
@@ -44,7 +45,34 @@ pub(crate) struct Chunk {
     pub first: u64,
     /// The byte range of each entry's record in `bytes`.
     pub byte_ranges: ByteRanges,
-    pub bytes: Arc<EncodedBatch>,
+    pub bytes: ChunkBytes,
+}
+
+/// The buffer with the records of a chunk.
+#[derive(Clone, Debug)]
+pub(crate) enum ChunkBytes {
+    /// The changes of a write that has only one part.
+    Write(Arc<EncodedBatch>),
+    /// A copy of the records from a write with several parts.
+    Copy(Bytes),
+}
+
+impl ChunkBytes {
+    fn bytes(&self) -> &Bytes {
+        match self {
+            ChunkBytes::Write(changes) => changes.bytes(),
+            ChunkBytes::Copy(records) => records,
+        }
+    }
+
+    /// Returns the memory that the buffer occupies, in bytes.
+    #[inline]
+    fn capacity(&self) -> usize {
+        match self {
+            ChunkBytes::Write(changes) => changes.capacity(),
+            ChunkBytes::Copy(records) => records.len(),
+        }
+    }
 }
 
 impl Chunk {
@@ -409,7 +437,7 @@ mod tests {
             })
             .collect();
 
-        let bytes = Arc::new(changes.finish());
+        let bytes = ChunkBytes::Write(Arc::new(changes.finish()));
         Chunk {
             first,
             byte_ranges,

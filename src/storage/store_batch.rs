@@ -14,7 +14,8 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::log::batch::request::Write;
 use crate::log::raft_log::RaftLog;
-use crate::log::raft_log::multi_group::{GroupChange, MultiGroupWrite};
+use crate::log::raft_log::part::Part;
+use crate::log::raft_log::pipeline::{Completion, Origin, Pipeline};
 
 /// One atomic write of several groups of a store, with one sync for all groups and one completion.
 ///
@@ -154,7 +155,7 @@ impl StoreBatch {
     /// written after these errors. After [`ErrorKind::Failed`], the outcome is unknown until the
     /// store is opened again, so acknowledge nothing.
     pub fn write(self) -> Result<()> {
-        self.commit(|write, _claim| write.write())
+        self.commit(|_claim| <Completion>::Blocking)
     }
 
     /// Submits all parts as one write and returns without waiting for the disk, under the rules of
@@ -167,13 +168,13 @@ impl StoreBatch {
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is
     /// not called. If this write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        // The completion of a refused write is dropped while the groups are locked and claimed. It
-        // must not own `on_durable`, whose destructor may call the store.
+        // The completion of a refused write is dropped while the groups are claimed. It must not
+        // own `on_durable`, whose destructor may call the store.
         let callback = Arc::new(Mutex::new(Some(on_durable)));
         let shared_callback = Arc::clone(&callback);
 
-        let submitted = self.commit(|write, claim| {
-            write.submit(move |result| {
+        let submitted = self.commit(|claim| {
+            Completion::Callback(move |result| {
                 // The write has ended, so the destroyed groups may be opened again.
                 drop(claim);
                 if let Some(on_durable) = shared_callback.lock().take() {
@@ -183,7 +184,7 @@ impl StoreBatch {
         });
 
         if submitted.is_err() {
-            // `commit` has released the locks and the claim.
+            // `commit` has released the claim.
             let uncalled = callback.lock().take();
             drop(uncalled);
         }
@@ -196,15 +197,15 @@ impl StoreBatch {
         self
     }
 
-    /// Locks the groups, validates and encodes the parts, and passes them to `write_or_submit`. If
-    /// that succeeds, removes the destroyed groups from the store's open groups.
+    /// Passes the parts to the pipeline. If that succeeds, removes the destroyed groups from the
+    /// store's open groups.
     ///
-    /// `write_or_submit` also gets the [`Claim`] that keeps other threads from opening the
-    /// destroyed groups, and must hold it until the write is durable.
-    fn commit(
-        mut self,
-        write_or_submit: impl FnOnce(MultiGroupWrite<'_>, Arc<Claim>) -> Result<()>,
-    ) -> Result<()> {
+    /// `completion` gets the [`Claim`] that keeps other threads from opening the destroyed groups.
+    /// A completion that does not block must hold it until the write is durable.
+    fn commit<F>(mut self, completion: impl FnOnce(Arc<Claim>) -> Completion<F>) -> Result<()>
+    where
+        F: FnOnce(Result<()>) + Send + 'static,
+    {
         let inner = &*self.store.inner;
 
         // Refuse a call from a write's callback, whose thread would wait for itself.
@@ -222,14 +223,19 @@ impl StoreBatch {
         let open_groups = inner.groups.claimed(&claim);
 
         let parts = self.parts.iter_mut().map(|part| match part {
-            OwnedPart::Write(log, write) => GroupChange::Write(log, write),
-            OwnedPart::Destroy(id) => {
-                GroupChange::Destroy(*id, open_groups.get(id).map(|group| &*group.log))
-            }
+            OwnedPart::Write(log, write) => Part::Write(log, std::mem::take(write)),
+            OwnedPart::Destroy(id) => Part::Destroy {
+                group: *id,
+                log: open_groups.get(id).map(|group| &*group.log),
+                snapshots: &inner.snapshots,
+            },
         });
-        let write =
-            MultiGroupWrite::encode(&inner.db, &inner.commits, &inner.snapshots, parts.collect())?;
-        write_or_submit(write, Arc::clone(&claim))?;
+        let pipeline = Pipeline {
+            db: &inner.db,
+            commits: &inner.commits,
+            origin: Origin::StoreBatch,
+        };
+        pipeline.run(&mut Vec::from_iter(parts), completion(Arc::clone(&claim)))?;
 
         inner.groups.remove(&claim);
         Ok(())

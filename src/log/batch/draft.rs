@@ -34,7 +34,8 @@ pub(super) struct Draft<'a> {
     group: u64,
     /// The state of the group after the parts applied so far.
     pub next: GroupState,
-    pub changes: BatchEncoder,
+    /// The changes of the whole write, which may begin with those of other groups.
+    pub changes: &'a mut BatchEncoder,
     pub appended: AppendedRuns,
     pub installs_snapshot: bool,
     /// The index up to which the old log is unchanged so far.
@@ -47,12 +48,17 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(db: &'a Db, group: u64, state: &GroupState, estimated_len: usize) -> Self {
+    pub(super) fn new(
+        db: &'a Db,
+        group: u64,
+        state: &GroupState,
+        changes: &'a mut BatchEncoder,
+    ) -> Self {
         Draft {
             db,
             group,
             next: state.clone(),
-            changes: BatchEncoder::with_capacity(estimated_len),
+            changes,
             appended: SmallVec::new(),
             installs_snapshot: false,
             unchanged_up_to: state.last_index(),
@@ -104,12 +110,12 @@ impl<'a> Draft<'a> {
 
         for (name, value) in &rare_parts.metadata {
             let value = value.as_deref();
-            metadata::encode(self.db, &mut self.changes, self.group, name, value)?;
+            metadata::encode(self.db, self.changes, self.group, name, value)?;
         }
 
         let rows = &rare_parts.application;
         self.db
-            .put_rows(&mut self.changes, rare_parts.family_owner, rows)
+            .put_rows(self.changes, rare_parts.family_owner, rows)
     }
 
     /// Installs the snapshot of a write, and marks an export of rows as not imported.
@@ -354,10 +360,8 @@ impl<'a> Draft<'a> {
             }
         }
 
-        self.appended.push(AppendedRun {
-            first_index: first.index,
-            byte_ranges,
-        });
+        self.appended
+            .push(AppendedRun::new(first.index, byte_ranges));
         self.highest_stored_index = self.highest_stored_index.max(self.next.last_index());
         Ok(())
     }
@@ -587,6 +591,6 @@ impl<'a> Draft<'a> {
     /// otherwise as a range.
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
         self.db
-            .delete_entries(&mut self.changes, self.group, indexes, one_by_one_max)
+            .delete_entries(self.changes, self.group, indexes, one_by_one_max)
     }
 }

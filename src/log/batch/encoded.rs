@@ -1,31 +1,37 @@
-//! The result of encoding a write: the bytes for RocksDB, and the effect on the state in memory.
+//! The result of encoding a write: the bytes for RocksDB, and the effect of each part in memory.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::commit::demand::SyncNeed;
 use crate::format::write_batch::EncodedBatch;
-use crate::log::entry_cache::ByteRanges;
+use crate::log::entry_cache::{ByteRanges, Chunk, ChunkBytes};
 use crate::log::group_state::GroupState;
 
-/// A validated and encoded write.
+/// All parts of a write, as the group commit takes them.
 pub(crate) struct EncodedWrite {
-    pub changes: Arc<EncodedBatch>,
+    /// `None` if there is nothing to commit.
+    pub changes: Option<Arc<EncodedBatch>>,
+    /// The strongest sync that any part needs.
     pub sync: SyncNeed,
-    /// Whether there is nothing to commit.
-    pub is_empty: bool,
-    /// The index up to which the write leaves the old log unchanged.
-    pub unchanged_up_to: u64,
-    pub effect: Effect,
 }
 
-/// The way in which a write changes the state of its group in memory.
-pub(crate) enum Effect {
+/// The way in which one part of a write changes its group in memory.
+pub(crate) struct Effect {
+    /// The index up to which the part leaves the old log unchanged.
+    pub unchanged_up_to: u64,
+    /// The sync that this part needs.
+    pub sync: SyncNeed,
+    pub update: Update,
+}
+
+/// The change of a group's state, with the entries for its cache.
+pub(crate) enum Update {
     /// An [extension](super::extension) updates the state in place.
     Extend {
-        /// The byte range of each new entry's record in the changes.
-        byte_ranges: ByteRanges,
+        run: AppendedRun,
         /// The commit index after the write.
         commit: u64,
     },
@@ -33,7 +39,7 @@ pub(crate) enum Effect {
     Replace(Box<Replacement>),
 }
 
-/// The [`Effect`] of a write that is not an extension.
+/// The [`Update`] of a write that is not an extension.
 pub(crate) struct Replacement {
     /// The state after the write.
     pub next: GroupState,
@@ -42,47 +48,84 @@ pub(crate) struct Replacement {
     pub installs_snapshot: bool,
 }
 
-impl EncodedWrite {
-    /// Returns the changes, unless there is nothing to commit.
-    #[inline]
-    pub(crate) fn to_commit(&self) -> Option<Arc<EncodedBatch>> {
-        if self.is_empty {
-            None
-        } else {
-            Some(Arc::clone(&self.changes))
-        }
-    }
-
-    /// Returns the last index after the write.
+impl Effect {
+    /// Returns the last index after the part.
     #[inline]
     pub(crate) fn last_index(&self) -> u64 {
-        match &self.effect {
-            Effect::Extend { byte_ranges, .. } => self.unchanged_up_to + byte_ranges.len() as u64,
-            Effect::Replace(effect) => effect.next.last_index(),
+        match &self.update {
+            Update::Extend { run, .. } => self.unchanged_up_to + run.byte_ranges.len() as u64,
+            Update::Replace(replacement) => replacement.next.last_index(),
         }
     }
 
-    /// Returns the state after the write. An extension has no copy of the state, so its result is
+    /// Returns the state after the part. An extension has no copy of the state, so its result is
     /// derived from `published`, the group's current state in memory.
     pub(crate) fn next_state(&self, published: &GroupState) -> GroupState {
-        match &self.effect {
-            Effect::Extend { commit, .. } => {
+        match &self.update {
+            Update::Extend { commit, .. } => {
                 let mut next = published.clone();
                 next.extend(self.last_index(), *commit);
                 next
             }
-            Effect::Replace(effect) => effect.next.clone(),
+            Update::Replace(replacement) => replacement.next.clone(),
+        }
+    }
+
+    /// Returns the runs of entries that the part appends.
+    pub(crate) fn appended(&mut self) -> &mut [AppendedRun] {
+        match &mut self.update {
+            Update::Extend { run, .. } => std::slice::from_mut(run),
+            Update::Replace(replacement) => &mut replacement.appended,
         }
     }
 }
 
+/// The runs of one part, in order. Most parts have a single one.
+pub(super) type AppendedRuns = SmallVec<[AppendedRun; 1]>;
+
 /// A run of consecutive entries that a write appends.
 #[derive(PartialEq)]
 pub(crate) struct AppendedRun {
-    pub first_index: u64,
-    /// The byte range of each entry's record in the changes.
-    pub byte_ranges: ByteRanges,
+    first_index: u64,
+    /// The byte range of each entry's record: in `copy` if there is one, or else in the changes.
+    byte_ranges: ByteRanges,
+    copy: Option<Bytes>,
 }
 
-/// The runs of one write, in order. Most writes have a single one.
-pub(super) type AppendedRuns = SmallVec<[AppendedRun; 1]>;
+impl AppendedRun {
+    /// Returns the run whose records lie at `byte_ranges` in the changes of its write.
+    #[inline]
+    pub(super) fn new(first_index: u64, byte_ranges: ByteRanges) -> Self {
+        AppendedRun {
+            first_index,
+            byte_ranges,
+            copy: None,
+        }
+    }
+
+    /// Copies the records out of `changes`, so that the cache will not keep that whole buffer.
+    pub(crate) fn copy_from(&mut self, changes: &EncodedBatch) {
+        let start = self.byte_ranges.first().map_or(0, |first| first.start);
+        let end = self.byte_ranges.last().map_or(0, |last| last.end);
+        let records = changes.bytes().get(start..end).unwrap_or_default();
+
+        self.copy = Some(Bytes::copy_from_slice(records));
+        for range in &mut self.byte_ranges {
+            *range = range.start - start..range.end - start;
+        }
+    }
+
+    /// Returns the entries for the cache. Without a copy, they share the buffer of `changes`.
+    #[inline]
+    pub(crate) fn into_chunk(self, changes: &Arc<EncodedBatch>) -> Chunk {
+        let bytes = match self.copy {
+            Some(copy) => ChunkBytes::Copy(copy),
+            None => ChunkBytes::Write(Arc::clone(changes)),
+        };
+        Chunk {
+            first: self.first_index,
+            byte_ranges: self.byte_ranges,
+            bytes,
+        }
+    }
+}

@@ -2,34 +2,36 @@
 //! log's last term at the end of the log, and may raise the commit index.
 //!
 //! An extension needs no copy of the group's state and few checks, and so takes fewer instructions
-//! than the general path, [`super::encode`]. [`end_after`] compares the write with
+//! than the general path, a [`draft`](super::draft). [`end_after`] compares the write with
 //! the state, and [`encode`] then encodes it without access to the state.
 //!
 //! Gain: an append of one entry takes 12 % fewer instructions with one group, and 18 % fewer with
-//! 128. On a RAM disk, they reach 1.1 and 1.2 times the rate.
+//! 128. On a RAM disk, they reach 1.1 and 1.2 times the rate. A general path with the same cached
+//! keys and hand-encoded records still took 9 % more instructions for one group.
 //!
 //! Invariants:
-//! 1. The fast path refuses nothing. Any write that might be invalid is left to the general path.
-//! 2. Both paths produce the same bytes and the same state. Builds with debug assertions compare
-//!    them in every write.
+//! 1. The fast path refuses nothing. Any write that might be invalid is left to the general path,
+//!    before the fast path has added any of it to the buffer.
+//! 2. Both paths produce the same bytes and the same state. Builds with debug assertions
+//!    [compare](super::comparison) them in every write.
 
-use std::sync::Arc;
-
+use super::buffer::WriteBuffer;
 use super::checks::{INDEX_MAX, has_same_term_and_vote, is_conf_change};
-use super::encoded::{AppendedRun, Effect, EncodedWrite};
+use super::encoded::{AppendedRun, Effect, Update};
 use super::request::Write;
 use crate::commit::demand::SyncNeed;
 use crate::db::Db;
+use crate::error::Result;
 use crate::format::keys::Meta;
 use crate::format::limits::check_len;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
-use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
+use crate::format::write_batch::{EntryOp, PutKey};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 
 /// The keys that the extensions of one group write. They are encoded once and then reused.
 pub(crate) struct ExtensionKeys {
-    group: u64,
+    pub(super) group: u64,
     entry: PutKey,
     last_index: PutKey,
     hard_state: PutKey,
@@ -50,6 +52,8 @@ impl ExtensionKeys {
 
 /// The end of a log after an extension.
 pub(crate) struct LogEnd {
+    /// The last index before the extension.
+    unchanged_up_to: u64,
     last: LastIndex,
     /// `None` unless the write raises the commit index.
     hard_state: Option<HardState>,
@@ -63,7 +67,7 @@ struct CommitRecords {
 
 /// Returns the end of the log after `write`, or `None` if the write is not an extension. Only the
 /// indexes of the first and the last entry are checked here; [`encode`] checks each entry.
-#[inline]
+#[inline(always)]
 pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd> {
     let first = write.entries.first()?;
     let last = write.entries.last()?;
@@ -97,22 +101,24 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
         None
     };
     Some(LogEnd {
+        unchanged_up_to: state.last_index(),
         last: end,
         hard_state,
     })
 }
 
-/// Encodes an extension. `end` must be the result of [`end_after`] for this write.
+/// Adds an extension to `buffer`. `end` must be the result of [`end_after`] for this write.
 ///
 /// Returns `None` if the write needs the general path after all: an entry is invalid, has another
 /// term, is a configuration change, or has to be compressed.
-#[inline]
-pub(crate) fn encode(
+#[inline(always)]
+pub(super) fn encode(
     db: &Db,
     keys: &mut ExtensionKeys,
+    buffer: &mut WriteBuffer,
     write: &Write<'_>,
     end: &LogEnd,
-) -> Option<EncodedWrite> {
+) -> Result<Option<Effect>> {
     let group = keys.group;
     let entries = &*write.entries;
 
@@ -124,9 +130,9 @@ pub(crate) fn encode(
     let last_index_record = EncodedIndex::last(group, last);
     let last_index_record = last_index_record.bytes();
 
-    // The first pass checks the entries and computes the exact size of the batch.
-    let unchanged_up_to = entries.first()?.index - 1;
-    let mut expected_index = unchanged_up_to;
+    // The first pass checks the entries and computes the exact size of their changes.
+    let unchanged_up_to = end.unchanged_up_to;
+    let mut previous_index = unchanged_up_to;
     let mut batch_len = keys.last_index.put_len(last_index_record.len());
     if let Some(records) = &commit_records {
         batch_len += keys.hard_state.put_len(records.hard_state.bytes().len());
@@ -136,21 +142,21 @@ pub(crate) fn encode(
     }
     for entry in entries {
         let len = record::entry_len(entry, None);
-        expected_index = expected_index.checked_add(1)?;
-        if entry.index != expected_index
+        if previous_index.checked_add(1) != Some(entry.index)
             || entry.term != last.last_term
             || is_conf_change(entry)
             || db.compresses(entry)
+            || check_len("record", len).is_err()
         {
-            return None;
+            return Ok(None);
         }
-        check_len("record", len).ok()?;
+        previous_index = entry.index;
         batch_len += keys.entry.put_len(len);
     }
 
-    // The second pass encodes them. The buffer gets the exact size, because `finish` would need
-    // another allocation for a buffer with spare capacity.
-    let mut changes = BatchEncoder::with_capacity(batch_len);
+    // The second pass encodes them.
+    let changes = buffer.begin_part(batch_len);
+    let puts_start = changes.position();
     let mut byte_ranges = ByteRanges::with_capacity(entries.len());
 
     // The key of an entry contains the number of its segment, which may have changed since the last
@@ -160,11 +166,11 @@ pub(crate) fn encode(
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
         let len = record::entry_len(entry, None);
-        byte_ranges.push(changes.put(&keys.entry, len, encode).ok()?);
+        byte_ranges.push(changes.put(&keys.entry, len, encode)?);
     }
 
     // Note in the batch which entries it appends, so that the thread that writes it can update the
-    // segment map. The puts of the entries begin directly after the header of the batch.
+    // segment map.
     let op = EntryOp::Append {
         key_end: keys.entry.key_end(),
     };
@@ -172,14 +178,14 @@ pub(crate) fn encode(
         group,
         unchanged_up_to + 1..last.last_index + 1,
         op,
-        HEADER_LEN,
+        puts_start,
     );
 
     // The state records follow the entries, in the same order as on the general path. Each is noted
     // in the batch too, so that the store can update its copy of these records in memory.
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
-        db.list_meta(&mut changes, group, meta, place);
+        db.list_meta(changes, group, meta, place);
     };
     put(&keys.last_index, Meta::LastIndex, last_index_record);
     if let Some(CommitRecords {
@@ -195,75 +201,13 @@ pub(crate) fn encode(
         );
     }
 
-    Some(EncodedWrite {
-        changes: Arc::new(changes.finish()),
+    Ok(Some(Effect {
+        unchanged_up_to,
         // Entries always need this sync, so `must_sync` adds nothing.
         sync: SyncNeed::ByPolicy,
-        is_empty: false,
-        unchanged_up_to,
-        effect: Effect::Extend {
-            byte_ranges,
+        update: Update::Extend {
+            run: AppendedRun::new(unchanged_up_to + 1, byte_ranges),
             commit: last.commit,
         },
-    })
-}
-
-/// Returns whether the general path gives the same result as `encoded`, which the fast path has
-/// made from `state` and `write` (invariant 2).
-pub(crate) fn equals_general(
-    db: &Db,
-    keys: &ExtensionKeys,
-    state: &GroupState,
-    write: &Write<'_>,
-    encoded: &EncodedWrite,
-) -> bool {
-    let Ok(general) = super::encode::encode(db, keys.group, state, write) else {
-        return false;
-    };
-    let Effect::Extend { byte_ranges, .. } = &encoded.effect else {
-        return false;
-    };
-    let Effect::Replace(effect) = &general.effect else {
-        return false;
-    };
-
-    // The keys differ if another writer has begun a segment between the two encodings, so this
-    // compares the bytes that the writer would pass to RocksDB.
-    let segment = db.latest_segment();
-    let summary = |encoded: &EncodedWrite| {
-        (
-            bytes_in_segment(encoded, segment),
-            encoded.sync,
-            encoded.is_empty,
-            encoded.unchanged_up_to,
-            encoded.next_state(state),
-        )
-    };
-    let run = AppendedRun {
-        first_index: encoded.unchanged_up_to + 1,
-        byte_ranges: byte_ranges.clone(),
-    };
-
-    summary(encoded) == summary(&general)
-        && encoded.changes.states().eq(general.changes.states())
-        && encoded.changes.entries() == general.changes.entries()
-        && effect.appended.as_slice() == [run]
-}
-
-/// Returns the bytes that RocksDB would get for a write if its entries went to `segment`, whose
-/// number is a part of their keys. Without a segment, returns the bytes unchanged.
-fn bytes_in_segment(encoded: &EncodedWrite, segment: Option<u64>) -> Vec<u8> {
-    let Some(segment) = segment else {
-        return encoded.changes.bytes().to_vec();
-    };
-
-    let mut buffer = Vec::new();
-    let mut joined = BatchJoiner::new(&mut buffer);
-    let mut cursor = joined.begin(&encoded.changes);
-    for change in encoded.changes.entries() {
-        // The callback gets the length of each entry, which is not needed here.
-        joined.add_through(&mut cursor, change, segment, drop);
-    }
-    joined.finish(cursor);
-    joined.bytes().to_vec()
+    }))
 }

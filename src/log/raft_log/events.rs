@@ -80,18 +80,15 @@ pub(super) fn group_destroyed(group: u64) {
     ignore_panic(|| log::debug!("group {group}: destroyed its log, states and snapshot"));
 }
 
-/// Reports a refused write, and passes its error on.
 #[cold]
-pub(super) fn write_refused(group: u64, error: Error) -> Error {
+pub(super) fn write_refused(group: u64, error: &Error) {
     log::debug!("group {group}: refused a write: {error}");
-    error
 }
 
-/// Reports a write of several groups that was refused as a whole, and passes its error on.
+/// Reports a write of several groups that was refused as a whole.
 #[cold]
-pub(super) fn store_batch_refused(error: Error) -> Error {
+pub(super) fn store_batch_refused(error: &Error) {
     log::debug!("refused a store batch: {error}");
-    error
 }
 
 /// Calls the application's logger in the middle of a write that can no longer be undone. A panic of

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use parking_lot::RwLockReadGuard;
 use raft::eraftpb::Entry;
 
-use super::{LogMemory, RaftLog};
+use super::RaftLog;
+use super::memory::LogMemory;
 use crate::db::Caching;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;

@@ -58,7 +58,7 @@ impl RaftLog {
         self.db.check_poison()?;
         self.db
             .wait_until_fits(BulkWrite::Snapshot, data.len() as u64)
-            .map_err(|error| events::write_refused(self.group, error))?;
+            .inspect_err(|error| events::write_refused(self.group, error))?;
 
         let conf_state = metadata.get_conf_state().into();
         let mut writer = self.stage_snapshot(metadata.index, metadata.term, conf_state)?;
