@@ -69,7 +69,7 @@ pub fn free_address() -> io::Result<SocketAddr> {
 ///
 /// # Errors
 /// Those of [`free_address`].
-pub fn free_addresses(count: usize) -> io::Result<Vec<String>> {
+pub(crate) fn free_addresses(count: usize) -> io::Result<Vec<String>> {
     (0..count)
         .map(|_| Ok(free_address()?.to_string()))
         .collect()
