@@ -663,6 +663,17 @@ fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
     }
 }
 
+#[test]
+fn bootstrap_with_invalid_ids_is_refused() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+
+    for voters in [[0, 2], [2, 2]] {
+        let start = cluster.start(2, |s, c, m| Node::bootstrap(s, c, m, &voters));
+
+        assert_refused(start, InvalidInput, "correct the list");
+    }
+}
+
 /// Node 2 loses its store while the leader is down, and is started with `bootstrap` again. It must
 /// not vote for node 3, which lacks all ten acknowledged commands.
 #[test]

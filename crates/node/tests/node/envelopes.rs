@@ -163,6 +163,23 @@ fn parts_that_do_not_belong_together_are_refused() {
     }
 }
 
+/// raft-rs would panic at such a snapshot.
+#[test]
+fn snapshot_with_invalid_members_is_refused() {
+    let offer = Envelope::from_bytes(&seed("offer")).unwrap();
+    let with_voters = |voters: &[u64]| {
+        offer.altered(|wire| {
+            let metadata = wire.message.mut_snapshot().mut_metadata();
+            metadata.set_conf_state((voters.to_vec(), []).into());
+        })
+    };
+
+    with_voters(&[1, 2]).unwrap();
+    for voters in [&[][..], &[0, 1], &[1, 1]] {
+        assert_refused(with_voters(voters), InvalidInput, "no node sends");
+    }
+}
+
 /// The store would refuse such a snapshot, and the node would have to stop.
 #[test]
 fn reference_to_a_file_without_an_offer_is_refused() {
