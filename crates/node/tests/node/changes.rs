@@ -2,6 +2,7 @@
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::MessageType::MsgHeartbeatResponse;
+use raft::eraftpb::{Entry, EntryType};
 use raft_rocks_node::ErrorKind::Busy;
 use raft_rocks_node::{Outcome, Role};
 
@@ -228,4 +229,30 @@ fn held_change_is_dropped_by_a_handover_and_by_a_new_leader() {
 
         assert_eq!(cluster.outcome(request), Some(Outcome::Dropped));
     }
+}
+
+/// The log of a sole voter gets a committed change with invalid bytes, as an adopted one may have.
+#[test]
+fn undecodable_change_is_skipped() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    let storage = cluster.storage(2);
+    let member = cluster.member(1);
+    let mut node =
+        Node::bootstrap(storage.clone(), member.config(), member.machine(), &[1]).unwrap();
+    node.handle_readies(drop).unwrap();
+    drop(node);
+
+    let mut change = Entry::default();
+    change.set_entry_type(EntryType::EntryConfChangeV2);
+    change.index = storage.log_range().end;
+    change.term = storage.hard_state().term;
+    change.data = vec![0xff].into();
+    storage.append(&[change.clone()]).unwrap();
+    storage.batch().set_commit(change.index).write().unwrap();
+
+    let mut node = Node::restart(storage, member.config(), member.machine()).unwrap();
+    node.handle_readies(drop).unwrap();
+
+    assert!(node.status().applied_index > change.index);
+    assert_eq!(node.leader(), Some(1));
 }
