@@ -152,7 +152,7 @@ impl Db {
     /// Writes all `batches` in order, atomically and without a sync.
     ///
     /// # Errors
-    /// [`Reason::Poisoned`]: nothing was written. After any other error, it is unknown whether the
+    /// `Reason::Poisoned`: nothing was written. After any other error, it is unknown whether the
     /// changes reached the disk, and the store is poisoned.
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
         match &self.kind {
@@ -249,7 +249,7 @@ impl Db {
     /// durable.
     ///
     /// # Errors
-    /// [`Reason::InvalidArgument`]: the caller opened the database, so the store cannot copy it.
+    /// `Reason::InvalidArgument`: the caller opened the database, so the store cannot copy it.
     pub(crate) fn synced(&self) -> Result<MarkerRecord> {
         Ok(self.own_for_backup()?.wal_files.marker.last())
     }

@@ -144,7 +144,7 @@ pub(crate) struct RecoverableWrites {
 /// The first WAL must continue the SST files, which have all writes up to `flushed_sequence`.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: a gap that no power cut leaves. Each WAL is synced before the next one
+/// `Reason::Corruption`: a gap that no power cut leaves. Each WAL is synced before the next one
 /// gets a record, so only the last one can be torn. A WAL is deleted only after the MANIFEST has
 /// durably recorded the SST files with its writes.
 pub(crate) fn join<'a>(

@@ -237,7 +237,7 @@ fn term_of(group: u64, index: u64, bytes: &[u8]) -> std::result::Result<u64, Hea
 /// the snapshot file, because a group with other corruption cannot be healed (invariant 3).
 ///
 /// # Errors
-/// [`Reason::Corruption`]: something else is corrupt.
+/// `Reason::Corruption`: something else is corrupt.
 pub(super) fn corrupt_entries(
     db: &Db,
     snapshots: &SnapshotDir,

@@ -13,7 +13,7 @@ use crate::files::{sync_marker, wal_dir};
 /// Checks that a store can be made of the data that `view` reads.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: RocksDB cannot read the database, or some column families contain writes
+/// `Reason::Corruption`: RocksDB cannot read the database, or some column families contain writes
 /// that the others have lost.
 pub(crate) fn check_acceptable(dir: &Path, view: &DatabaseView) -> Result<()> {
     let found = if view.is_inconsistent {

@@ -25,7 +25,7 @@ impl Db {
     /// Returns the store's id.
     ///
     /// # Errors
-    /// [`Reason::Corruption`]: the format record is missing or corrupt.
+    /// `Reason::Corruption`: the format record is missing or corrupt.
     pub(crate) fn store_id(&self) -> Result<[u8; 16]> {
         format_record::store_id(self.record(keys::FORMAT)?)
     }

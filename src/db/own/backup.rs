@@ -87,7 +87,7 @@ fn copy_files(db: &Own, to: &Path) -> Result<()> {
 /// old one. No rewrite of SST files may run at the same time.
 ///
 /// # Errors
-/// [`Reason::Io`]: space is scarce, so a flush could poison the store or wait forever.
+/// `Reason::Io`: space is scarce, so a flush could poison the store or wait forever.
 pub(crate) fn with_flushes(db: &Own, call: impl FnOnce() -> Result<()>) -> Result<()> {
     let parts = &db.parts;
     if parts.space.is_scarce() {

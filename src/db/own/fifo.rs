@@ -64,7 +64,7 @@ impl OldSsts {
     /// have written all their live records to newer SST files.
     ///
     /// # Errors
-    /// [`Reason::Corruption`], [`Reason::Rocks`]: some old files may be left, including the corrupt
+    /// `Reason::Corruption`, `Reason::Rocks`: some old files may be left, including the corrupt
     /// one. The rest of the store is intact.
     pub(crate) fn delete(&self, path: &Path, wal_dir: &Path) -> Result<()> {
         let rocks = open_fifo(path, wal_dir, self.family)?;

@@ -116,7 +116,7 @@ fn read_states(raw: &RawRecords) -> Result<StateRecords> {
 /// extents end.
 ///
 /// # Errors
-/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
+/// `Reason::Corruption`, `Reason::Rocks`: a record of the map is corrupt or unreadable. The map
 /// is never guessed.
 fn load_map(raw: &RawRecords, states: &StateRecords) -> Result<SegmentMap> {
     let mut map = SegmentMap::default();

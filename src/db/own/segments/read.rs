@@ -136,7 +136,7 @@ impl Segments {
     /// Returns the records of an extent in a sealed segment, even if they are no longer live.
     ///
     /// # Errors
-    /// [`Reason::Corruption`], [`Reason::Rocks`]: an entry is missing or unreadable.
+    /// `Reason::Corruption`, `Reason::Rocks`: an entry is missing or unreadable.
     pub(crate) fn read_extent(&self, group: u64, extent: &Extent) -> Result<Vec<Vec<u8>>> {
         let indexes = extent.first..extent.end;
         let cache_use = cache_use_for_single_pass(extent.bytes);
