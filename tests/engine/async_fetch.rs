@@ -98,6 +98,28 @@ fn busy_group_gets_the_cache_of_idle_groups() {
     assert_eq!(read_async(idle, 1..2), None);
 }
 
+/// A batch has a large entry that exceeds the cache, and then a small entry of another group. The
+/// small one stays cached, because it does not hold the buffer of the whole batch.
+#[test]
+fn part_of_a_batch_takes_only_its_own_bytes_from_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = unsynced().with_entry_cache_bytes(64 << 10);
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
+    let [large_group, small_group] = [1, 2].map(|id| store.group(id).unwrap());
+    for group in [&large_group, &small_group] {
+        group.set_async_fetch(Some(Arc::new(drop))).unwrap();
+    }
+    let large = [common::entry(1, 1, vec![7; 100_000])];
+    let small = entries(1..3, 1);
+
+    let batch = store.batch().push(large_group.batch().append(&large));
+    let batch = batch.push(small_group.batch().append(&small));
+    batch.write().unwrap();
+
+    assert_eq!(read_async(&small_group, 1..3), Some(small));
+    assert_eq!(read_async(&large_group, 1..2), None);
+}
+
 #[test]
 fn cached_or_blocking_read_returns_at_once() {
     let dir = tempfile::tempdir().unwrap();
