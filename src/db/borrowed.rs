@@ -18,8 +18,10 @@ use std::sync::Arc;
 
 use rocksdb::{DB, WriteBatch};
 
+use self::background::OwnersWork;
 use self::chain::WriteChain;
 use self::claim::FamilyClaim;
+use self::family::OneFamily;
 use crate::config::StoreOptions;
 use crate::db::health::SstHealth;
 use crate::db::health::suspensions::Suspensions;
@@ -31,9 +33,6 @@ use crate::files::listing::canonical;
 use crate::files::presence::Presence;
 use crate::format::write_batch::EncodedBatch;
 use crate::format::write_batch::HEADER_LEN;
-
-use self::background::OwnersWork;
-use self::family::OneFamily;
 
 /// A borrowed database.
 pub(crate) struct Borrowed {

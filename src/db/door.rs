@@ -18,8 +18,10 @@ use std::sync::atomic::Ordering;
 use crate::config::StoreOptions;
 use crate::db::borrowed::Borrowed;
 use crate::db::own::upkeep::chores::OwnChores;
+use crate::db::own::{Own, backup, close, corrupt_states};
 use crate::db::parts::Parts;
 use crate::db::reclaim::round::{NoChores, Rounds};
+use crate::db::reclaim::rows::compact_application;
 use crate::db::reclaim::tombstones::TombstoneCosts;
 use crate::error::{Error, Result};
 use crate::files::listing::files_len;
@@ -29,9 +31,6 @@ use crate::format::write_batch::EncodedBatch;
 use crate::rows::encoder::RowEncoder;
 use crate::rows::owners::FamilyOwners;
 use crate::snapshots::SnapshotDir;
-
-use crate::db::own::{Own, backup, close, corrupt_states};
-use crate::db::reclaim::rows::compact_application;
 
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;

@@ -10,12 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use rocksdb::{ReadOptions, WriteBatch};
 
+use super::changes::{ApplicationChange, RowChange, SHORTEST_OPEN_END};
 use super::ranges::KeyRange;
+use super::source::{FamilyUse, RowSource, readable_family};
 use crate::error::{Error, Reason, Result};
 use crate::format::limits::check_len;
-
-use super::changes::{ApplicationChange, RowChange, SHORTEST_OPEN_END};
-use super::source::{FamilyUse, RowSource, readable_family};
 use crate::format::write_batch::{self, BatchEncoder};
 
 /// A range deletion of the application counts as this many towards the limit per memtable. The
@@ -162,7 +161,7 @@ fn check_writable(db: &dyn RowSource, family: &str) -> Result<()> {
 
     let reason = format!(
         "the column family {family:?} has timestamps or disallow_memtable_writes, so this \
-             change would have no effect; write to it directly in RocksDB, or use another family"
+         change would have no effect; write to it directly in RocksDB, or use another family"
     );
     Err(Error::invalid("family", reason))
 }

@@ -18,13 +18,12 @@ use std::sync::{Arc, OnceLock};
 
 use rocksdb::WriteBatch;
 
+use super::claim;
 use crate::db::rocks::families::Families;
 use crate::db::wal::keeper::WalKeeper;
 use crate::error::{CorruptionKind, Error, PoisonCause, Result};
 use crate::files::sync_marker::SyncMarker;
 use crate::format::keys;
-
-use super::claim;
 
 /// The end of the write chain.
 pub(crate) struct WriteChain {

@@ -3,10 +3,9 @@
 use super::Db;
 use crate::db::health::SstCorruption;
 use crate::db::health::scrub::ScrubPosition;
+use crate::db::wal::presence;
 use crate::db::wal::timer::CallTimer;
 use crate::error::{Error, Result};
-
-use crate::db::wal::presence;
 
 /// # Poison and slow calls
 impl Db {

@@ -10,6 +10,7 @@ use raft::eraftpb::Entry;
 
 use super::Db;
 use crate::db::parts::Parts;
+use crate::db::records::entries::{self, Caching};
 use crate::db::records::layout::Layout;
 use crate::db::rocks::format_record;
 use crate::error::Result;
@@ -17,8 +18,6 @@ use crate::format::keys::Meta;
 use crate::format::limits::check_len;
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 use crate::format::{compression, keys};
-
-use crate::db::records::entries::{self, Caching};
 
 /// # Reads
 impl Db {

@@ -16,14 +16,13 @@ use super::contents::IfMissing;
 use crate::config::{SEGMENT_COLUMN_FAMILY, StoreOptions};
 use crate::db::borrowed::Borrowed;
 use crate::db::borrowed::chain::WriteChain;
+use crate::db::borrowed::options as borrowed_options;
 use crate::db::door::{Database, Db};
 use crate::db::rocks::format_record;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::borrowed_marker;
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
-
-use crate::db::borrowed::options as borrowed_options;
 
 /// The relation of a family's writes to those that its store has acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -11,11 +11,10 @@ use crate::files::changes::{make_dir, sync_dir};
 use crate::files::incremental;
 use crate::files::incremental::{copy_into, link_into};
 use crate::files::paths::DATABASE_DIR;
+use crate::files::sync_marker::{self, slot};
 use crate::rocksdb_files::manifest::Manifest;
 use crate::rocksdb_files::options_file::newest_options;
 use crate::rocksdb_files::wals;
-
-use crate::files::sync_marker::{self, slot};
 
 /// Copies the database to the existing directory `dir`, and writes `synced` to the copy's sync
 /// marker. The caller has read `synced` before this call, so the marker cannot claim writes

@@ -5,23 +5,22 @@ use std::time::{Duration, Instant};
 use rocksdb::WaitForCompactOptions;
 
 use super::backoff::{PAUSE_PER_MEASUREMENT, TICK};
+use super::load::{LoadMeter, SpaceState};
 use super::plan;
 use super::plan::{Load, Method};
+use super::raft_family::RaftFamily;
+use super::recovery::{AfterFullDisk, CorruptionRecheck};
 use super::rewrite::Rewriter;
+use super::rows::RowMeasurements;
 use super::stop::must_finish;
 use super::stop::must_stop;
+use super::target::{Failures, Target};
+use super::tombstones::{Purges, TombstoneCosts};
 use crate::db::parts::Parts;
 use crate::db::signals::closing::sleep_briefly;
 use crate::db::signals::mailbox::Events;
 use crate::error::Result;
 use crate::files::changes::sync_dir;
-
-use super::load::{LoadMeter, SpaceState};
-use super::raft_family::RaftFamily;
-use super::recovery::{AfterFullDisk, CorruptionRecheck};
-use super::rows::RowMeasurements;
-use super::target::{Failures, Target};
-use super::tombstones::{Purges, TombstoneCosts};
 
 /// The least time between two rounds.
 const ROUND_PAUSE_MIN: Duration = Duration::from_millis(10);

@@ -4,9 +4,8 @@ use rocksdb::LiveFile;
 
 use crate::config::has_segments;
 use crate::db::own::Own;
-use crate::error::Result;
-
 use crate::db::reclaim::rewrite::{Rewrite, Rewriter, size_of_ssts};
+use crate::error::Result;
 
 /// An SST file below this size is small: a sixteenth of RocksDB's target size.
 const SMALL_SST_BYTES: usize = 4 << 20;

@@ -1,18 +1,17 @@
 //! The targets among the SST files of entries.
 
+use super::drops::drop_sst;
 use super::entry_sst::EntrySst;
 use super::entry_sst::entry_ssts;
+use super::moves::move_entries;
 use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::db::own::Own;
 use crate::db::own::segments::map::Span;
 use crate::db::reclaim::plan::{Candidate, Method, Usage};
+use crate::db::reclaim::rewrite::{Rewrite, Rewriter};
 use crate::db::reclaim::stop::cancellable;
 use crate::db::reclaim::target::Target;
 use crate::error::Result;
-
-use super::drops::drop_sst;
-use super::moves::move_entries;
-use crate::db::reclaim::rewrite::{Rewrite, Rewriter};
 /// The way in which the dead bytes of an SST file return.
 enum Remedy {
     Drop,
