@@ -8,9 +8,9 @@
 //! 3. The outcome is [`encoded`]: the *changes*, which are the bytes for RocksDB, and the effect on
 //!    the state in memory.
 //!
-//! [`encode`] takes these steps and writes nothing. It puts the changes of any number of groups
-//! into one [`buffer`], and refuses all of them if one is invalid. Plain appends skip the draft; see
-//! [`extension`].
+//! [`encode`] takes these steps and writes nothing. Plain appends skip the draft; see
+//! [`extension`]. If the writes of several groups are one atomic write, [`encode`] puts them all
+//! into one [`buffer`], which is dropped if any of them is refused.
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
 //! docs/store/contract.md.
