@@ -126,6 +126,9 @@ impl Follower {
             self.snapshot = snapshot;
             self.waited_ticks = 0;
         }
+
+        // The limit of the bytes that are kept for the follower grows with the snapshot's size,
+        // but only while the follower responds.
         if progress.recent_active {
             self.snapshot_bytes = self.snapshot_bytes.max(storage.snapshot_bytes());
         }

@@ -313,6 +313,8 @@ impl<J: Journal> CommitQueue<J> {
         let mut writes_before_sync = WritesBeforeSync::Any;
 
         loop {
+            // A due sync has waited for another thread's write, which has now ended. Let callers
+            // write again, but make at most one more write here before that sync.
             if state.writing == Writing::HeldForSync {
                 state.writing = Writing::Free;
                 self.write_ended.notify_all();
@@ -342,6 +344,7 @@ impl<J: Journal> CommitQueue<J> {
             }
         }
 
+        // The queue has ended. After a close, sync the writes that needed no sync.
         if state.has_failed() || !self.is_dirty() {
             return Ok(());
         }

@@ -451,24 +451,28 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
     /// change. If the scan has jumped over indexes, each of them is first passed to `resolve_term`
     /// as a missing entry. An entry beyond the last index is an error.
     fn visit(&mut self, index: u64, value: &[u8]) -> Result<ControlFlow<()>> {
-        while self.terms.last() < self.last.last_index {
-            let expected = self.terms.last() + 1;
-            if index == expected {
-                let entry = verify_entry(self.group, expected, value);
-                if let Ok(entry) = &entry
-                    && entry.entry_type != EntryType::EntryNormal
-                {
-                    self.conf_changes.push(expected);
-                }
-                self.push(entry.map(|entry| entry.term))?;
-                return Ok(ControlFlow::Continue(()));
-            }
+        let last_index = self.last.last_index;
 
+        // Each `push` extends the terms by one index, or fails.
+        while self.terms.last() < last_index && self.terms.last() + 1 != index {
+            let missing = self.terms.last() + 1;
             let found = keys::display(&keys::entry(self.group, index));
-            self.push(Err(missing_entry(self.group, expected, &found)))?;
+            self.push(Err(missing_entry(self.group, missing, &found)))?;
         }
 
-        Err(past_the_end(&keys::entry(self.group, index), self.last).located(self.group, index))
+        if self.terms.last() >= last_index {
+            let key = keys::entry(self.group, index);
+            return Err(past_the_end(&key, self.last).located(self.group, index));
+        }
+
+        let entry = verify_entry(self.group, index, value);
+        if let Ok(entry) = &entry
+            && entry.entry_type != EntryType::EntryNormal
+        {
+            self.conf_changes.push(index);
+        }
+        self.push(entry.map(|entry| entry.term))?;
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Adds the term of the next index to `terms`, and fails if it is lower than the previous term.

@@ -283,13 +283,15 @@ impl ChunkReader {
         }
     }
 
-    /// Loads and verifies the chunk at `position`, unless it is in memory. All chunks but the last
-    /// have [`CHUNK_BYTES`], so the position determines the place in the file.
+    /// Resumes reading in order after a seek or an error. Loads and verifies the chunk at
+    /// `position`, unless it is in memory. All chunks but the last have [`CHUNK_BYTES`], so the
+    /// position determines the place in the file.
     fn find_chunk(&mut self) -> io::Result<()> {
         self.state = ReadState::InOrder;
 
         let number = self.position / CHUNK_BYTES as u64;
-        let is_in_memory = number + 1 == self.next_number && !self.chunk.get_ref().is_empty();
+        let was_read_last = number + 1 == self.next_number;
+        let is_in_memory = was_read_last && !self.chunk.get_ref().is_empty();
         if !is_in_memory {
             let offset = HEADER_LEN as u64 + number * (CHUNK_HEADER_LEN + CHUNK_BYTES) as u64;
             self.input.seek(SeekFrom::Start(offset))?;

@@ -171,10 +171,12 @@ impl DatabaseView {
         let mut manifest = Manifest::read(manifest::current_manifest(copy_dir)?)?;
         self.plan_wal_cuts(copy_dir, &manifest)?;
 
-        // If the valid edits end within a flush whose WAL is gone, leave out that whole flush.
+        // If the valid edits end within a flush whose WAL is gone, some families are ahead of the
+        // others. Leave out that whole flush, provided that the earlier SST files still exist.
         let has_sst = |number: &u64| copy_dir.join(format!("{number:06}.sst")).exists();
+        let has_invalid_end = manifest.end < manifest.len;
         if self.is_inconsistent
-            && manifest.end < manifest.len
+            && has_invalid_end
             && let Some(earlier) = manifest.before_partial_flush()
             && earlier.state.live_ssts.keys().all(has_sst)
         {

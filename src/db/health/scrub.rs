@@ -191,8 +191,9 @@ impl SstHealth {
             STATE_COLUMN_FAMILY,
             properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,
         );
-        let is_cheap = records <= Some(SORTED_RECORDS_MAX);
+        let is_cheap = records.is_none_or(|count| count <= SORTED_RECORDS_MAX);
         let is_corrupt = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
+
         let mut scrubbed_at = self.states_scrubbed_at.lock();
         let is_due = scrubbed_at.is_none_or(|time| time.elapsed() >= SORT_INTERVAL);
 

@@ -290,6 +290,7 @@ enum DbContents {
 impl DbContents {
     /// Classifies the directory at `path`, which contains `files`.
     fn examine(path: &Path, files: &[PathBuf]) -> Result<DbContents> {
+        // Without `CURRENT`, only the first files of a creation are harmless.
         if files.is_empty() || !manifest::has_current(path)? {
             if files.iter().all(|file| can_precede_database(file)) {
                 return Ok(DbContents::Absent);
@@ -301,12 +302,14 @@ impl DbContents {
             return Ok(DbContents::Unwritten);
         }
 
+        // Only a store's own database has the family of the segments.
         let is_segment_family = |family: &String| family == SEGMENT_COLUMN_FAMILY;
         match manifest::current_manifest(path).and_then(Manifest::read) {
             Ok(manifest) if manifest.state.families.values().any(is_segment_family) => {
                 Ok(DbContents::OfStore)
             }
             Ok(_) => Ok(DbContents::Other),
+            // A failed read says nothing about the contents, unless the file is missing.
             Err(Error(Reason::Io { op, path, source })) if source.kind() != ErrorKind::NotFound => {
                 Err(Error(Reason::Io { op, path, source }))
             }

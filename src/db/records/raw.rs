@@ -71,7 +71,8 @@ impl RawRecords {
         )
     }
 
-    /// Visits any family in `[low, high)`, or from `low` on. Returns `Break` once `visit` has.
+    /// Visits the records of `family` in `[low, high)`, or from `low` on if `high` is `None`.
+    /// Returns `Break` once `visit` has.
     pub(crate) fn scan_in(
         &self,
         family: &str,

@@ -179,8 +179,10 @@ impl Families {
         let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
         let level_zero_ssts =
             |family: &String| self.property(family, &properties::num_files_at_level(0));
-        let is_flushing =
-            |family: &String| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0);
+        let is_flushing = |family: &String| {
+            let memtables = self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
+            memtables.is_some_and(|count| count > 0)
+        };
 
         SstStats {
             bytes: self.file_bytes(&self.raft_family),

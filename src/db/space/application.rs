@@ -78,7 +78,7 @@ impl Space {
         let any_family_has = |count| {
             families
                 .of_application()
-                .any(|family| families.property(family, count) > Some(0))
+                .any(|family| families.property(family, count).unwrap_or(0) > 0)
         };
         let may_begin = fits
             && !self.health.defers_compactions()

@@ -244,15 +244,16 @@ async fn explain_wait(shared: &Shared, answers: &[Probed]) -> Error {
     if !have_all_answered {
         reasons.push("each seed must be the peer port of a running node".to_owned());
     }
-    if have_all_answered || matches!(shared.options.survivor(), Ok(Some(_))) {
-        reasons.push(
-            match vacancy::check(shared, answers, Duration::ZERO).await {
-                Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \
+
+    let has_force_option = matches!(shared.options.survivor(), Ok(Some(_)));
+    if have_all_answered || has_force_option {
+        let advice = match vacancy::check(shared, answers, Duration::ZERO).await {
+            Ok(()) => "if it belongs to a cluster, let a member invite it with add; for a new \
                        cluster, run init once"
-                    .to_owned(),
-                Err(objection) => objection.to_string(),
-            },
-        );
+                .to_owned(),
+            Err(objection) => objection.to_string(),
+        };
+        reasons.push(advice);
     }
     Error::unavailable(reasons.join("; "))
 }

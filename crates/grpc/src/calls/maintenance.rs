@@ -159,13 +159,17 @@ async fn ask_others(shared: &Arc<Shared>, identity: &Identity) -> Result<()> {
     result
 }
 
-/// Learns from the answer to one probe. Fails as `ask_others` does.
+/// Adds the addresses in the answer to one probe to the address book.
+///
+/// Fails if the answer reports this node's removal or replacement, or comes from another cluster.
 fn use_answer(shared: &Shared, identity: &Identity, probed: Probed) -> Result<()> {
     // The links already log the nodes that cannot be reached.
     let Ok(response) = probed.response else {
         return Ok(());
     };
-    // The search for rivals judges the answer of a successor.
+
+    // A node without a cluster has no addresses. A *successor* is a cluster that has replaced this
+    // one, and the search for rivals judges its answer.
     if response.cluster.is_empty() || !response.successor.is_empty() {
         return Ok(());
     }

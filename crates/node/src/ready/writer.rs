@@ -33,7 +33,8 @@ impl ReadyWriter<'_> {
             batch.ready(ready).unchecked().submit(on_durable)?;
             self.writes.add(ready);
         } else if let Some(hard_state) = ready.hs() {
-            // Nothing depends on the durability of this commit index.
+            // A new term or vote is never written in the background, so only the commit index has
+            // changed. Nothing depends on its durability.
             batch.set_commit(hard_state.commit).write_unsynced()?;
         }
         Ok(())

@@ -356,10 +356,12 @@ impl SegmentMap {
                 None => edits.push(Edit::Delete(extent.first)),
             }
             remainders.extend(extent.part(&(indexes.end..u64::MAX)));
+
+            // The part within `indexes` is dead, though RocksDB may still have its keys.
             edits.extend(extent.part(indexes).map(Edit::Dead));
             if group == 0 {
-                self.group_zero_dead_end =
-                    self.group_zero_dead_end.max(extent.end.min(indexes.end));
+                let dead_end = extent.end.min(indexes.end);
+                self.group_zero_dead_end = self.group_zero_dead_end.max(dead_end);
             }
         }
 

@@ -133,32 +133,26 @@ pub(crate) fn read_moved(
 /// Writes the entries that [`read_moved`] has read to the newest segment.
 /// Leaves out those that another write has replaced or deleted in the meantime.
 pub(crate) fn write_moved(db: &Own, step: &[ExtentCopy]) -> Result<()> {
-    let parts = &db.parts;
     // The map changes before RocksDB has the entries, so keep readers out until both agree.
     let _moving = db.segments.moving.write();
-    let mut writer = parts.wal.lock();
+    let mut writer = db.parts.wal.lock();
     let mut changes = BatchEncoder::default();
 
-    for ExtentCopy {
-        group,
-        extent,
-        records,
-    } in step
-    {
-        let runs: Vec<_> = db
-            .segments
-            .map
-            .lock()
-            .parts(*group, extent.first..extent.end)
-            .collect();
+    for copy in step {
+        // Look up where the copied entries are now.
+        let group = copy.group;
+        let extent = &copy.extent;
+        let indexes = extent.first..extent.end;
+        let runs: Vec<_> = db.segments.map.lock().parts(group, indexes).collect();
 
         // A deleted entry is no longer in the map, and a replaced entry is in a newer segment.
         let unchanged = runs.iter().filter(|run| run.segment == extent.segment);
         for run in unchanged {
-            let records = records.iter().skip((run.first - extent.first) as usize);
-            let records = records.take(run.len() as usize).map(Vec::as_slice);
-            let key = db.segments.key_of_entries(*group);
-            put_entries(&mut changes, key, *group, run.first, records)?;
+            let offset = (run.first - extent.first) as usize;
+            let records = copy.records.iter().skip(offset).take(run.len() as usize);
+            let records = records.map(Vec::as_slice);
+            let key = db.segments.key_of_entries(group);
+            put_entries(&mut changes, key, group, run.first, records)?;
         }
     }
 
