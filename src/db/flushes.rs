@@ -1,4 +1,4 @@
-//! Waits for RocksDB's flushes, and tells whether a flush would itself have to wait.
+//! Waits for RocksDB's flushes, and reports whether a flush would itself have to wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

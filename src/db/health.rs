@@ -7,8 +7,8 @@
 //! The compactions of a family can be off for three reasons:
 //!
 //! - They are *suspended* after a read has found corruption in the family, and resume when the
-//!   whole family has been read without an error. A file tells the next open of the corruption; see
-//!   [`suspensions`].
+//!   whole family has been read without an error. A file records the corruption for the next open;
+//!   see [`suspensions`].
 //! - They are *deferred* after an open with scarce disk space, until their output fits or they are
 //!   overdue.
 //! - They are *paused* in the application's families while their output might not fit on the disk.
@@ -261,7 +261,7 @@ impl SstHealth {
     }
 
     /// Scrubs all families, and starts the compactions of the intact ones. If all are intact,
-    /// removes the file that tells the next open of corruption.
+    /// removes the file that records the corruption for the next open.
     ///
     /// A store with earlier corruption opens its database with compactions off, and then calls
     /// this.

@@ -1,4 +1,4 @@
-//! What the threads of a store tell each other.
+//! The signals between the threads of a store.
 
 pub(crate) mod closing;
 pub(crate) mod mailbox;

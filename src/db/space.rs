@@ -24,8 +24,7 @@
 //! # Normal path
 //! A writer calls [`Space::admit`] before it queues a bulk write, and [`Space::release`] once
 //! RocksDB has the write. In the background, the [reclaimer](super::reclaim) frees dead bytes.
-//! [`application`] keeps the compactions of the application's families within the
-//! free space.
+//! [`application`] keeps the compactions of the application's families within the free space.
 //!
 //! # Failures
 //! A write that does not fit wakes the reclaimer, and is refused if it still does not fit after a

@@ -55,8 +55,8 @@ const JOIN_CAPACITY_MAX: usize = 2 << 20;
 /// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 ///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
 ///    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
-/// 4. No write bypasses the WAL, and no files are ingested. Sequence numbers in the
-///    live WALs are therefore contiguous, which the checks at open verify.
+/// 4. No write bypasses the WAL, and no files are ingested. Sequence numbers in the live WALs are
+///    therefore contiguous, which the checks at open verify.
 /// 5. The sync marker records a sync before its writes are acknowledged.
 pub(crate) struct Wal {
     families: Arc<Families>,

@@ -14,7 +14,7 @@ pub(crate) struct FamilyOwners(RwLock<BTreeMap<String, u64>>);
 impl FamilyOwners {
     /// Makes `group` the owner of these families. Fails without a change if any of them already has
     /// an owner, or if the group has another claim, whose writes [`check`](Self::check) could not
-    /// tell apart.
+    /// distinguish.
     pub(crate) fn claim(&self, group: u64, names: &[String]) -> Result<()> {
         let mut owners = self.0.write();
         for name in names {

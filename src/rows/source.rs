@@ -4,7 +4,7 @@ use rocksdb::{AsColumnFamilyRef, DB};
 
 use crate::error::{Error, Reason, Result};
 
-/// What a column family is for.
+/// The purpose of a column family.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FamilyUse {
     /// The raft family, which the application may read.
@@ -34,7 +34,7 @@ pub(crate) trait RowSource: Sync {
     fn report_slow_scan(&self, family: &str, tombstones: u64);
 }
 
-/// Returns the handle of a column family that the application may read: one of its own, or the
+/// Returns the handle of a column family that the application may read: one of its families, or the
 /// raft family.
 ///
 /// # Errors

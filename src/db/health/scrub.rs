@@ -125,7 +125,8 @@ impl SstHealth {
     /// unread key, or `None` at the end of the family. `ssts` are its files, sorted by first key.
     ///
     /// The scrub must verify the device and not a cache. It therefore reads in ranges that end at
-    /// the first key of the next SST file, and evicts that file from the caches before it goes on.
+    /// the first key of the next SST file, and evicts that file from the caches before it
+    /// continues.
     fn scrub_family_from(
         &self,
         family: &str,

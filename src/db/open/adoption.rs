@@ -2,8 +2,8 @@
 //!
 //! 1. [`Adoption::begin`] and [`Adoption::check_history`] refuse the family, and write nothing.
 //! 2. [`Adoption::adopt_family`] creates a missing store, and syncs the WAL.
-//! 3. Once the snapshot directory is locked, [`Adoption::renew_store_id`] gives a restored copy a new id,
-//!    and [`Adoption::start_marker`] opens or replaces the sync marker there.
+//! 3. Once the snapshot directory is locked, [`Adoption::renew_store_id`] gives a restored copy a
+//!    new id, and [`Adoption::start_marker`] opens or replaces the sync marker there.
 //!
 //! A crash after a new id leaves the marker of the former id, which the next open replaces. The
 //! declaration of a restored copy is deleted last, so that open may draw another id. No caller has

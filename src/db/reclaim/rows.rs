@@ -43,8 +43,8 @@ impl RowMeasurements {
     /// compactions are deferred, or space is scarce and no compaction of these families is under
     /// way.
     ///
-    /// A measurement reads all live data. It is therefore kept, and repeated
-    /// only when the size of the family's SST files has changed.
+    /// A measurement reads all live data. It is therefore kept, and repeated only when the size of
+    /// the family's SST files has changed.
     pub(super) fn targets<'a>(&mut self, db: &'a dyn Rewriter) -> Vec<Target<'a>> {
         let parts = db.parts();
         let mut targets = Vec::new();

@@ -100,9 +100,8 @@ impl RawRecords {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Adds the groups that have keys in the raft family to `groups`. After an error,
-    /// the set keeps the groups found so far. Each group costs a seek, which reads a block of most
-    /// SST files.
+    /// Adds the groups that have keys in the raft family to `groups`. After an error, the set keeps
+    /// the groups found so far. Each group costs a seek, which reads a block of most SST files.
     pub(crate) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
         let family = &self.families.raft_family;
         let handle = self.families.handle(family)?;

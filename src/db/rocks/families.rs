@@ -35,7 +35,7 @@ pub(crate) enum ScanLength {
     Long,
 }
 
-/// What a store knows of the column families in its database.
+/// The names and settings of the column families in a store's database.
 pub(crate) struct Setup {
     /// The families whose options the store has chosen or checked, in the order of their flushes.
     pub names: Vec<String>,

@@ -30,8 +30,8 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Lets `update` set events, and wakes the reclaimer in [`Mailbox::take`] if any of
-    /// them is new.
+    /// Lets `update` set events, and wakes the reclaimer in [`Mailbox::take`] if any of them is
+    /// new.
     pub(crate) fn post(&self, update: impl FnOnce(&mut Events)) {
         let mut events = self.events.lock();
         let before = *events;

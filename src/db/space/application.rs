@@ -6,10 +6,9 @@
 //! it cannot be flushed, and keeps all WALs.
 //!
 //! The [admission rule](super::rule) therefore refuses entries unless a copy of these families
-//! fits, which stops the growth of a replicated state. On a disk that is almost full, the
-//! reclaimer may also choose to rewrite such a family, which needs space only for the
-//! live data. If other writes take the space of the copy all the same, RocksDB's compactions are
-//! paused.
+//! fits, which stops the growth of a replicated state. On a disk that is almost full, the reclaimer
+//! may also choose to rewrite such a family, which needs space only for the live data. If other
+//! writes take the space of the copy all the same, RocksDB's compactions are paused.
 
 use std::sync::atomic::Ordering;
 

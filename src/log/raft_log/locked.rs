@@ -33,7 +33,7 @@ use crate::snapshots::SnapshotDir;
 /// A list with an item for each group or part, which needs no allocation in a write of one group.
 type List<T> = SmallVec<[T; 1]>;
 
-/// The locked groups of a write, and what it does to them. Dropping it unlocks the groups.
+/// The locked groups of a write, and its effects on them. Dropping it unlocks the groups.
 ///
 /// The steps are [`lock`](Self::lock), [`encode`](Self::encode), and then [`commit`](Self::commit)
 /// or [`submit`](Self::submit). They work in place, because moves of this struct would add to the

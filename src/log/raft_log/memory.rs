@@ -1,4 +1,4 @@
-//! What readers find of a group in memory, and how a write changes it.
+//! A group's readable state in memory, and its changes by a write.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};

@@ -3,7 +3,7 @@
 /// Tracks the index up to which the log is durable.
 ///
 /// Only two unsynced writes are tracked. The newest one is not enough: under constant writes no
-/// sync would ever cover it, and the index would stand still. So an older write is kept until a
+/// sync would ever cover it, and the index would not advance. So an older write is kept until a
 /// sync covers it, and `floor` then moves up to the last index of that write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PersistedTracker {

@@ -1,21 +1,21 @@
 //! The rule for overload. A leader decides here on the commands of all members, itself included.
 //!
-//! **Whom the majority needs.** A commit needs the leader, and just enough voters that take
-//! entries. A voter that is silent, stalled or out of disk space takes none. Among the others, the
-//! leader relies first on those that keep up, and then on those with a slow machine; see
-//! [`Standing`]. If they form no majority, it needs all voters. This one set decides on the pace of
-//! the commands, on who gets entries despite a full [backlog](crate::ready::backlog), and on whose
-//! entries the log keeps.
+//! **The needed voters.** A commit needs the leader, and just enough voters that take entries. A
+//! voter that is silent, stalled or out of disk space takes none. Among the others, the leader
+//! relies first on those that keep up, and then on those with a slow machine; see [`Standing`]. If
+//! they form no majority, it needs all voters. This one set decides on the pace of the commands, on
+//! the members that get entries despite a full [backlog](crate::ready::backlog), and on those for
+//! which the log keeps entries.
 //!
-//! **Who sets the pace.** The machines of the leader and of the needed voters do, each through its
-//! [`Throttle`]. A member that is not needed holds up nobody. It falls behind, first in its backlog
-//! and then in its log.
+//! **The pace.** The machines of the leader and of the needed voters set it, each through its
+//! [`Throttle`]. A member that is not needed delays no command. It falls behind, first in its
+//! backlog and then in its log.
 //!
-//! **Who waits where.** No command waits at the leader. A refused one waits on the node of its
-//! caller, which alone knows its deadline, and which proposes it again. That node keeps its place
-//! in the leader's [`Line`], so all nodes get equal shares, however fast they retry.
+//! **Waiting.** No command waits at the leader. A refused one waits on the node of its caller,
+//! which alone knows its deadline, and which proposes it again. That node keeps its place in the
+//! leader's [`Line`], so all nodes get equal shares, however fast they retry.
 //!
-//! **Who is refused.** [`Overload::admit`] has the four cases.
+//! **Refusals.** [`Overload::admit`] has the four cases.
 
 mod line;
 mod throttle;

@@ -15,12 +15,11 @@ use crate::db::space::rule::METADATA_BYTES;
 use crate::error::{Result, RocksOp};
 
 /// Drops an SST file without reading it, unless it has live entries. Returns whether it is
-/// gone. Syncs the WAL first (invariant 1), and deletes the reserve file if the disk is
-/// completely full.
+/// gone. Syncs the WAL first (invariant 1), and deletes the reserve file if the disk is completely
+/// full.
 ///
 /// # Errors
-/// As a sync of the WAL, also if the MANIFEST cannot be written. The drop may
-/// have happened.
+/// As a sync of the WAL, also if the MANIFEST cannot be written. The drop may have happened.
 pub(crate) fn drop_sst(db: &Own, sst: &EntrySst) -> Result<bool> {
     let parts = &db.parts;
     let file = &sst.file;
