@@ -17,14 +17,17 @@ use std::sync::atomic::Ordering;
 
 use crate::config::StoreOptions;
 use crate::db::borrowed::Borrowed;
+#[cfg(feature = "tools")]
+use crate::db::own::corrupt_states;
 use crate::db::own::upkeep::chores::OwnChores;
-use crate::db::own::{Own, backup, close, corrupt_states};
+use crate::db::own::{Own, backup, close};
 use crate::db::parts::Parts;
 use crate::db::reclaim::round::{NoChores, Rounds};
 use crate::db::reclaim::rows::compact_application;
 use crate::db::reclaim::tombstones::TombstoneCosts;
 use crate::error::{Error, Result};
 use crate::files::listing::files_len;
+#[cfg(feature = "tools")]
 use crate::files::lock::Lock;
 use crate::files::sync_marker::slot::MarkerRecord;
 use crate::format::write_batch::EncodedBatch;
@@ -175,6 +178,7 @@ impl Db {
     }
 
     /// Durably writes all states again, if they have a column family to themselves.
+    #[cfg(feature = "tools")]
     pub(crate) fn write_states_again(&self) -> Result<()> {
         self.own()
             .map_or(Ok(()), corrupt_states::write_states_again)

@@ -37,6 +37,7 @@ mod payloads;
 pub use self::codec::*;
 pub(crate) use self::encoded_index::EncodedIndex;
 pub use self::entry::*;
+#[cfg(any(test, feature = "tools"))]
 pub use self::envelope::*;
 pub use self::payloads::*;
 #[cfg(doc)]

@@ -96,6 +96,7 @@ impl Db {
     }
 
     /// Reads all SST files of one column family, and fails at the first error.
+    #[cfg(feature = "tools")]
     pub(crate) fn scrub_family(&self, family: &str) -> Result<()> {
         self.parts().health.scrub_family(family)
     }

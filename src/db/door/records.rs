@@ -10,7 +10,7 @@ use raft::eraftpb::Entry;
 
 use super::Db;
 use crate::db::parts::Parts;
-use crate::db::records::entries::{self, Caching};
+use crate::db::records::entries::Caching;
 use crate::db::records::layout::Layout;
 use crate::db::rocks::format_record;
 use crate::error::Result;
@@ -229,7 +229,8 @@ impl Db {
         }
     }
 
-    /// Adds puts of encoded entries to `changes`; see [`entries::put_entries`].
+    /// Adds puts of encoded entries to `changes`, at consecutive indexes from `first` on.
+    #[cfg(any(test, feature = "tools"))]
     pub(crate) fn put_entries<'a>(
         &self,
         changes: &mut BatchEncoder,
@@ -237,7 +238,13 @@ impl Db {
         first: u64,
         records: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<()> {
-        entries::put_entries(changes, self.entry_key(group), group, first, records)
+        crate::db::records::entries::put_entries(
+            changes,
+            self.entry_key(group),
+            group,
+            first,
+            records,
+        )
     }
 
     /// Adds the deletion of entries to `changes`. More than `one_by_one_max` entries may get a
