@@ -22,9 +22,9 @@
 //!
 //! # Failures
 //!
-//! Invariant: before the third step, the open creates at most a missing directory and lock file.
+//! Invariant: before `apply`, the open creates at most a missing directory and lock file.
 //! [`contents`] decides whether even those may be created. A store that the plan refuses therefore
-//! stays unchanged for a repair. After a crash in the third step, the next open makes a new plan.
+//! stays unchanged for a repair. After a crash in `apply`, the next open makes a new plan.
 
 pub(crate) mod adoption;
 pub(crate) mod apply;
