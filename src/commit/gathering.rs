@@ -7,7 +7,7 @@
 //! 1.2 times the rate and 32 groups at 1.4 times. One group, or a caller without work, gains
 //! nothing.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use super::journal::Journal;
 use super::request::{Accepted, Caller};
@@ -34,25 +34,18 @@ impl Gathering {
         pending: impl Iterator<Item = &'a Accepted<J>>,
     ) {
         let mut callers = 0;
-        let mut pipelines = BTreeSet::new();
+        let mut pipelines = Vec::new();
         for accepted in completed {
             match accepted.request.caller {
                 Caller::Waits => callers += 1,
-                Caller::Pipelines(pipeline) => _ = pipelines.insert(pipeline),
+                Caller::Pipelines(pipeline) => pipelines.push(pipeline),
                 Caller::Writes => {}
             }
         }
 
-        // A pipeline with a further request is already waiting for the next sync.
         if !pipelines.is_empty() {
-            for accepted in pending {
-                if let Caller::Pipelines(pipeline) = accepted.request.caller {
-                    pipelines.remove(&pipeline);
-                }
-            }
+            callers += count_idle(pipelines, pending.map(|accepted| accepted.request.caller));
         }
-
-        callers += pipelines.len();
         if callers > 0 {
             self.missing_callers = callers;
             self.pauses = 0;
@@ -79,4 +72,22 @@ impl Gathering {
         let for_large_batch = WRITES_AT_ONCE_MIN.saturating_sub(queued).max(1);
         self.missing_callers.min(for_large_batch)
     }
+}
+
+/// Returns the number of different `pipelines` that are not among the `pending` callers. A pipeline
+/// with a further request is already waiting for the next sync.
+fn count_idle(mut pipelines: Vec<u64>, pending: impl Iterator<Item = Caller>) -> usize {
+    pipelines.sort_unstable();
+    pipelines.dedup();
+
+    let mut are_idle = vec![true; pipelines.len()];
+    for caller in pending {
+        if let Caller::Pipelines(pipeline) = caller
+            && let Ok(position) = pipelines.binary_search(&pipeline)
+            && let Some(is_idle) = are_idle.get_mut(position)
+        {
+            *is_idle = false;
+        }
+    }
+    are_idle.iter().filter(|is_idle| **is_idle).count()
 }

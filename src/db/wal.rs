@@ -228,6 +228,7 @@ impl Wal {
 
     /// Returns an error if the store is poisoned. First poisons it if the background thread of the
     /// sync marker has failed.
+    #[inline]
     pub(crate) fn check_poison(&self) -> Result<()> {
         if let Some(marker) = self.marker()
             && let Err(e) = marker.check()

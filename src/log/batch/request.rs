@@ -149,11 +149,11 @@ impl<'a> Write<'a> {
 
     /// Makes the snapshot files permanent. Dropping the write without this call deletes them.
     ///
-    /// Call this before the commit: even if the commit fails, a record that names the files may
-    /// have reached the disk.
+    /// This takes the rare parts away. Call it before the commit: even if the commit fails, a
+    /// record that names the files may have reached the disk.
     #[inline]
-    pub(crate) fn keep_files(self) {
-        let Some(rare_parts) = self.rare_parts else {
+    pub(crate) fn keep_files(&mut self) {
+        let Some(rare_parts) = self.rare_parts.take() else {
             return;
         };
         let snapshots = rare_parts.install.into_iter().chain(rare_parts.create);

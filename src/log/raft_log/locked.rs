@@ -96,8 +96,7 @@ impl<'a> LockedWrite<'a> {
         self.parts.reserve_exact(parts.len());
     }
 
-    /// Validates and encodes all `parts`. If all are valid, keeps their snapshot files and leaves
-    /// their writes empty.
+    /// Validates and encodes all `parts`. If all are valid, keeps their snapshot files.
     #[inline(always)]
     pub(super) fn encode(
         &mut self,
@@ -124,7 +123,7 @@ impl<'a> LockedWrite<'a> {
         // All parts are valid, so their files may stay (invariant 2).
         for part in &mut *parts {
             if let Part::Write(_, write) = part {
-                std::mem::take(write).keep_files();
+                write.keep_files();
             }
         }
 

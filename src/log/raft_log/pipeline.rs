@@ -52,7 +52,7 @@ pub(crate) struct Pipeline<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    /// Writes all `parts` atomically, and leaves their writes empty.
+    /// Writes all `parts` atomically. They must not be written again.
     ///
     /// # Errors
     /// A refused write changes nothing, and dropping its parts deletes their snapshot files. Its
