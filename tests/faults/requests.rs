@@ -8,7 +8,8 @@ use std::path::Path;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::stat::{major, minor};
 use nix::unistd::{Whence, lseek};
-use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks::tools::Locked;
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 
@@ -191,4 +192,32 @@ fn catch_up_from_the_disk_reads_ahead_across_messages() {
 
     let requests = read_requests(&disk) - before;
     assert!((1..=12 * 12).contains(&requests), "{requests} requests");
+}
+
+/// A restore and a repair open RocksDB with memtables of 1 GiB, for which it would allocate a WAL.
+#[test]
+fn restore_and_repair_allocate_nothing_but_the_reserve() {
+    let calls = calls_of(test_name!(), |dir| {
+        let [backup, restored, scratch] =
+            ["backup", "restored", "scratch"].map(|name| dir.with_file_name(name));
+        let storage = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+        storage.append(&[entry(1, 1, "data")]).unwrap();
+        storage.store().backup(&backup).unwrap();
+        drop(storage);
+
+        RaftStore::restore(&backup, &restored).unwrap();
+
+        // An open refuses a store without its marker, so the view has to recover a copy.
+        std::fs::remove_file(dir.join("sync-marker")).unwrap();
+        std::fs::create_dir(&scratch).unwrap();
+        let locked = Locked::take(dir).unwrap();
+        let view = locked.view(None, &scratch).unwrap();
+        locked.accept_loss(&view).unwrap();
+    });
+    let Some(mut calls) = calls else { return };
+
+    calls.retain(|call| call.function == "fallocate");
+    assert!(calls.iter().any(|call| call.kind == "reserve"));
+    calls.retain(|call| call.kind != "reserve");
+    assert_eq!(calls, []);
 }

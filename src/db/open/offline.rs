@@ -7,7 +7,7 @@ use super::assemble::OpenMode;
 use crate::config::StoreOptions;
 use crate::db::door::Db;
 use crate::db::rocks::format_record;
-use crate::db::rocks::options::{database_options, open_briefly};
+use crate::db::rocks::options::{open_briefly, writable_options};
 use crate::error::{Error, Result};
 use crate::files::changes::remove_file;
 use crate::files::lock::Lock;
@@ -60,7 +60,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let families = Manifest::current(&db_dir)?.state.family_names();
 
     let options = StoreOptions::default();
-    let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
+    let mut rocks_options = writable_options(&options, dir, &wal_dir::find(dir)?)?;
     // If WALs were cut, the MANIFEST still lists their former lengths. Without tracking, RocksDB
     // deletes these lengths instead of checking them.
     rocks_options.set_track_and_verify_wals_in_manifest(false);

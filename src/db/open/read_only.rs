@@ -10,7 +10,7 @@ use super::plan::{Plan, plan};
 use super::rocksdb_version;
 use crate::config::StoreOptions;
 use crate::db::rocks::format_record;
-use crate::db::rocks::options::{database_options, open_read_only};
+use crate::db::rocks::options::{open_read_only, reading_options};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, slot};
@@ -89,15 +89,14 @@ fn describe_lost_ssts(db_dir: &Path, wal_dir: &Path) -> Result<String> {
 pub(crate) fn open(db_dir: &Path, wal_dir: &Path, families: &[String]) -> Result<DB> {
     open_read_only(
         db_dir,
-        &lenient_options(wal_dir),
+        &lenient(reading_options(&StoreOptions::default(), wal_dir)),
         &StoreOptions::default(),
         families,
     )
 }
 
-/// Returns the options with which RocksDB opens an existing database despite corrupt files.
-pub(crate) fn lenient_options(wal_dir: &Path) -> rocksdb::Options {
-    let mut options = database_options(&StoreOptions::default(), wal_dir);
+/// Changes `options` so that RocksDB opens an existing database despite corrupt files.
+pub(crate) fn lenient(mut options: rocksdb::Options) -> rocksdb::Options {
     options.create_if_missing(false);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_paranoid_checks(false);

@@ -14,7 +14,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptio
 
 use crate::config::StoreOptions;
 use crate::db::rocks::compatibility;
-use crate::db::rocks::options::{database_error, database_options, rocks_options};
+use crate::db::rocks::options::{database_error, rocks_options, writable_options};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::rocksdb_files::manifest::Manifest;
 
@@ -129,7 +129,7 @@ pub(crate) fn open_fifo(path: &Path, wal_dir: &Path, family: &str) -> Result<DB>
     let options = StoreOptions::default();
     let families = Manifest::current(path)?.state.family_names();
 
-    let mut database = database_options(&options, wal_dir);
+    let mut database = writable_options(&options, path.parent().unwrap_or(path), wal_dir)?;
     let mut fifo = rocks_options(&options);
     compatibility::allow_fifo(&mut database, &mut fifo);
     fifo.set_compaction_style(DBCompactionStyle::Fifo);

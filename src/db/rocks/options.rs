@@ -58,14 +58,17 @@ pub(crate) const LEVEL_ZERO_SSTS_MAX: u64 = 20;
 /// delay writes while RocksDB is busy with the application's compactions.
 pub(crate) const LEVEL_ZERO_RAFT_SSTS_MAX: u64 = 1000;
 
-/// Returns the options of a database whose WALs are in `wal_dir`.
-pub(crate) fn database_options(options: &StoreOptions, wal_dir: &Path) -> rocksdb::Options {
+/// Returns the options of a read-only open of a database whose WALs are in `wal_dir`.
+pub(crate) fn reading_options(options: &StoreOptions, wal_dir: &Path) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_wal_dir(wal_dir);
     rocks
 }
 
-/// Returns the options of a writable open. `dir` is the store's directory.
+/// Returns the options of a writable open. `dir` is the directory around that of the database.
+///
+/// Every such open needs these, however brief it is. RocksDB's defaults would allocate more than a
+/// whole memtable for each WAL, which is over 1 GiB in [`open_briefly`].
 pub(crate) fn writable_options(
     options: &StoreOptions,
     dir: &Path,
