@@ -1,9 +1,10 @@
 //! A database that the store has opened for writing.
 //!
 //! # Writes
-//! The [`writer`] joins the batches of a write, updates the [`segments`], and calls the WAL. Before
-//! that, [`flush`] may switch to a new WAL, by the counts of [`switch`]. The [`wal_files`] take
-//! part in each sync, with their sync [`notes`] and the zeros that add to their [`length`].
+//! The [`writer`] joins the batches of a write, shortens its [`deleted_ranges`], updates the
+//! [`segments`], and calls the WAL. Before that, [`flush`] may switch to a new WAL, by the counts
+//! of [`switch`]. The [`wal_files`] take part in each sync, with their sync [`notes`] and the zeros
+//! that add to their [`length`].
 //!
 //! # Other work
 //! - [`upkeep`] is the work of the reclaimer, and [`background`] the space for that of RocksDB.
@@ -18,6 +19,7 @@ pub(crate) mod background;
 pub(crate) mod backup;
 pub(crate) mod close;
 pub(crate) mod corrupt_states;
+mod deleted_ranges;
 pub(crate) mod fifo;
 mod flush;
 pub(crate) mod length;

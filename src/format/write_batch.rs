@@ -16,13 +16,14 @@
 //!
 //! # Path of a write
 //!
-//! 1. A [`BatchEncoder`] collects the records. Next to their bytes, it lists which state records
-//!    and entries they change, so that later steps need not parse the whole batch.
+//! 1. A [`BatchEncoder`] collects the records. Next to their bytes, it lists which state
+//!    records, entries and rows they change, so that later steps need not parse the whole batch.
 //! 2. [`BatchEncoder::finish`] returns an immutable [`EncodedBatch`], which goes to the group
 //!    commit.
 //! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of
 //!    a group commit, corrects the segment number in the keys of entries that were encoded for an
-//!    earlier segment, and inserts the changes of the segment map.
+//!    earlier segment, inserts the changes of the segment map, and shortens deleted ranges that
+//!    overlap earlier ones.
 
 use std::ops::Range;
 
@@ -31,6 +32,7 @@ use smallvec::SmallVec;
 
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
+use crate::format::row_notes::RowRun;
 
 /// The length of a batch's header (sequence number and count of records), in bytes.
 pub(crate) const HEADER_LEN: usize = 12;
@@ -133,6 +135,14 @@ pub(crate) struct EntryChange {
     place: Range<usize>,
 }
 
+impl EntryChange {
+    /// Returns the position of the change in its batch.
+    #[inline]
+    pub(crate) fn position(&self) -> usize {
+        self.place.start
+    }
+}
+
 /// The operation of an [`EntryChange`]. `key_end` is the [`PutKey::key_end`] of each of its puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryOp {
@@ -171,6 +181,7 @@ pub(crate) struct BatchEncoder {
     range_deletions: u32,
     states: StateChanges,
     entries: EntryChanges,
+    rows: Vec<RowRun>,
 }
 
 impl Default for BatchEncoder {
@@ -193,6 +204,7 @@ impl BatchEncoder {
             range_deletions: 0,
             states: SmallVec::new(),
             entries: SmallVec::new(),
+            rows: Vec::new(),
         }
     }
 
@@ -298,10 +310,9 @@ impl BatchEncoder {
         }
     }
 
-    /// Adds `count` to the batch's number of range deletions, which the store limits per memtable.
-    /// This adds no record: the caller appends the application's range deletions separately.
-    pub(crate) fn count_range_deletions(&mut self, count: u32) {
-        self.range_deletions += count;
+    /// Notes the places of rows that were just added, so that [`EncodedBatch::rows`] returns them.
+    pub(crate) fn list_rows(&mut self, run: RowRun) {
+        self.rows.push(run);
     }
 
     /// Adds an encoded batch that deletes one range of raft records.
@@ -326,7 +337,10 @@ impl BatchEncoder {
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
 
-        let capacity = self.bytes.capacity() + heap_bytes(&self.states) + heap_bytes(&self.entries);
+        let capacity = self.bytes.capacity()
+            + heap_bytes(&self.states)
+            + heap_bytes(&self.entries)
+            + self.rows.iter().map(RowRun::capacity).sum::<usize>();
         let bytes = self.bytes.into();
         EncodedBatch {
             bytes,
@@ -335,6 +349,7 @@ impl BatchEncoder {
             range_deletions: self.range_deletions,
             states: self.states,
             entries: self.entries,
+            rows: self.rows,
         }
     }
 }
@@ -353,14 +368,15 @@ fn heap_bytes<A: smallvec::Array>(list: &SmallVec<A>) -> usize {
 #[derive(Debug)]
 pub(crate) struct EncodedBatch {
     bytes: Bytes,
-    /// The heap memory of the bytes and of both lists of changes, in bytes.
+    /// The heap memory of the bytes and of the lists of changes, in bytes.
     capacity: usize,
     /// Whether the batch deletes raft records.
     pub has_deletions: bool,
-    /// The number of range deletions in the batch.
+    /// The number of range deletions of raft records in the batch.
     pub range_deletions: u32,
     states: StateChanges,
     entries: EntryChanges,
+    rows: Vec<RowRun>,
 }
 
 impl EncodedBatch {
@@ -382,6 +398,12 @@ impl EncodedBatch {
     #[inline]
     pub(crate) fn entries(&self) -> &[EntryChange] {
         &self.entries
+    }
+
+    /// Returns the changes of the application's rows in order.
+    #[inline]
+    pub(crate) fn rows(&self) -> &[RowRun] {
+        &self.rows
     }
 
     /// Returns the memory that the batch occupies, in bytes.
@@ -510,6 +532,19 @@ impl<'a> BatchJoiner<'a> {
         let key_end = buffer.len().saturating_sub(bytes_after_key);
         let through_key = buffer.get_mut(..key_end).unwrap_or_default();
         keys::set_segment(through_key, group, segment);
+    }
+
+    /// Adds the records up to the one at `record`, and then those of `replacement` instead of it.
+    pub(crate) fn replace(
+        &mut self,
+        cursor: &mut BatchCursor<'a>,
+        record: &Range<usize>,
+        replacement: &[u8],
+    ) {
+        self.advance(cursor, record.start);
+        self.append(replacement);
+        cursor.position = record.end;
+        self.count -= 1;
     }
 
     /// Adds the remaining records of a source batch.

@@ -119,6 +119,20 @@ impl EmptyRanges {
         }
     }
 
+    /// Returns the parts of `keys` that lie in no range, in ascending order.
+    pub(crate) fn gaps_in(&self, keys: &KeyRange) -> Vec<KeyRange> {
+        let mut gaps = Vec::new();
+        let mut rest = keys.clone();
+        while let Some(empty) = self.first_in(&rest, Direction::Forward) {
+            gaps.push(KeyRange::new(rest.start.as_slice()..empty.start.as_slice()));
+            rest = rest.above(empty);
+        }
+
+        gaps.push(rest);
+        gaps.retain(|gap| !gap.is_empty());
+        gaps
+    }
+
     /// Returns the first range that a scan of `keys` meets.
     pub(super) fn first_in(&self, keys: &KeyRange, direction: Direction) -> Option<&KeyRange> {
         let nearest = match direction {

@@ -15,12 +15,8 @@ use super::ranges::KeyRange;
 use super::source::{FamilyUse, RowSource, readable_family};
 use crate::error::{Error, Reason, Result};
 use crate::format::limits::check_len;
-use crate::format::write_batch::{self, BatchEncoder};
-
-/// A range deletion of the application counts as this many towards the limit per memtable. The
-/// application's ranges can overlap, and RocksDB 11.8 then needs quadratic time: 2,000 nested
-/// ranges delayed an open by 3 seconds.
-const RANGE_WEIGHT: u32 = 4;
+use crate::format::row_notes::{RangeRecord, RowNote, RowRun, field_places};
+use crate::format::write_batch::{BatchEncoder, HEADER_LEN};
 
 /// Encodes the rows of one database, and keeps their open end.
 #[derive(Default)]
@@ -43,20 +39,34 @@ impl RowEncoder {
         encoder: &mut BatchEncoder,
         changes: &[ApplicationChange],
     ) -> Result<()> {
-        if changes.is_empty() {
-            return Ok(());
+        for run in changes.chunk_by(|change, next| change.family == next.family) {
+            if let Some(first) = run.first() {
+                self.encode_run(db, encoder, &first.family, run)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Adds changes of one family to `encoder`, and lists their places for the writer.
+    fn encode_run(
+        &self,
+        db: &dyn RowSource,
+        encoder: &mut BatchEncoder,
+        family: &str,
+        changes: &[ApplicationChange],
+    ) -> Result<()> {
+        let handle = readable_family(db, family)?;
+        check_writable(db, family)?;
 
         let bytes: usize = changes.iter().map(ApplicationChange::len_max).sum();
-        let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
-        let mut checked_family = None;
+        let mut batch = WriteBatch::with_capacity_bytes(HEADER_LEN + bytes);
+        let mut notes = Vec::new();
+
+        // The records of `batch` will follow those that the encoder has now.
+        let position = encoder.position();
+        let end_in_encoder = |batch: &WriteBatch| position + batch.size_in_bytes() - HEADER_LEN;
+
         for change in changes {
-            let family = &change.family;
-            let handle = readable_family(db, family)?;
-            if checked_family != Some(family) {
-                check_writable(db, family)?;
-                checked_family = Some(family);
-            }
             for len in change.field_lens() {
                 check_len("key or value", len)?;
             }
@@ -65,27 +75,45 @@ impl RowEncoder {
                 RowChange::Put { key, value } => {
                     self.extend_open_end(key);
                     batch.put_cf(&handle, key, value);
+                    let [key, _] = field_places(end_in_encoder(&batch), key, value);
+                    notes.push(RowNote::Put { key });
                 }
                 RowChange::PutAll(buffer) => {
                     for (key, value) in buffer.rows() {
                         self.extend_open_end(key);
                         batch.put_cf(&handle, key, value);
                     }
+                    notes.push(RowNote::PutAll);
                 }
                 RowChange::Delete { key } => batch.delete_cf(&handle, key),
                 RowChange::DeleteRange(range) => {
                     // RocksDB would log an empty range without storing it, and fail at a reversed
                     // one.
                     let end = self.end_of(db, family, range)?;
-                    if range.start < end {
-                        batch.delete_range_cf(&handle, &range.start, &end);
-                        encoder.count_range_deletions(RANGE_WEIGHT);
+                    if range.start >= end {
+                        continue;
                     }
+
+                    let record_start = end_in_encoder(&batch);
+                    batch.delete_range_cf(&handle, &range.start, &end);
+                    let record = record_start..end_in_encoder(&batch);
+                    let [start, end] = field_places(record.end, &range.start, &end);
+                    notes.push(RowNote::DeleteRange(Box::new(RangeRecord {
+                        record,
+                        start,
+                        end,
+                    })));
                 }
             }
         }
 
         encoder.append(batch.data());
+        let family = family.to_owned();
+        encoder.list_rows(RowRun {
+            family,
+            position,
+            notes,
+        });
         Ok(())
     }
 

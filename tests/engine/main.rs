@@ -26,6 +26,7 @@ mod compression;
 mod conf_changes;
 mod contract;
 mod defaults;
+mod deleted_ranges;
 mod directories;
 mod errors;
 mod events;

@@ -6,7 +6,7 @@
 //! they were written, so most SST files can be dropped whole.
 //!
 //! The segment [`map`] records which entries are live, and in which segment.
-//! [`Segments::join_and_update_map`] updates it for each write, and adds the changed records of the
+//! A [`MapUpdate`] updates it for each write, and adds the changed records of the
 //! map to the same atomic write.
 
 mod coverage;
@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rocksdb::{LiveFile, WriteBatch};
 
 use self::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
@@ -31,7 +31,7 @@ use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUM
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::families::Families;
 use crate::error::Result;
-use crate::format::write_batch::{BatchJoiner, EncodedBatch, EntryChange, EntryOp, PutKey, PutTag};
+use crate::format::write_batch::{BatchCursor, BatchJoiner, EntryChange, EntryOp, PutKey, PutTag};
 use crate::format::{keys, record};
 
 /// The most entries that are deleted one by one instead of by a range tombstone. Range tombstones
@@ -193,55 +193,23 @@ impl Segments {
         self.first + switches
     }
 
-    /// Adds the batches to `out`, with the number of the newest segment in the keys of their
-    /// entries. Applies their changes of entries to the map, and adds the changed records of the
-    /// map to `out` too. Also updates `latest`.
+    /// Locks the map for the changes of one write, and updates `latest`.
     ///
     /// `switches` is the number of memtables that were sealed since the open. The caller has the
-    /// `Writer`, and must write `out` next (invariant 1). If that fails, it has to load the map
-    /// again.
-    pub(crate) fn join_and_update_map<'a>(
-        &self,
-        batches: impl Iterator<Item = &'a EncodedBatch>,
-        switches: u64,
-        out: &mut BatchJoiner<'a>,
-    ) -> Result<()> {
-        let mut map = self.map.lock();
-        let mut edits = Vec::new();
+    /// `Writer`, and must write the changes next (invariant 1). If that fails, it has to load the
+    /// map again.
+    #[inline]
+    pub(crate) fn begin_update(&self, switches: u64) -> MapUpdate<'_> {
+        let map = self.map.lock();
         let segment = self.newest(switches);
         self.latest.store(segment, Ordering::Relaxed);
 
-        for batch in batches {
-            // `rest` is the part of the batch that has not been added to `out` yet.
-            let mut rest = out.begin(batch);
-            for change in batch.entries() {
-                let group = change.group;
-
-                // Add the batch up to the end of this change, and divide its puts into extents.
-                // Each full extent enters the map at once, and the last one stays in the builder.
-                let mut builder = ExtentBuilder::new(change.indexes.start, segment);
-                out.add_through(&mut rest, change, segment, |record_len| {
-                    if let Some(full_extent) = builder.push(record_len) {
-                        map.insert(group, full_extent, &mut edits);
-                    }
-                });
-
-                match change.op {
-                    EntryOp::Append { .. } | EntryOp::Put { .. } => {
-                        map.insert(group, builder.finish(change), &mut edits);
-                    }
-                    EntryOp::Delete => map.remove(group, &change.indexes, &mut edits),
-                    EntryOp::Close => map.close(group, &mut edits),
-                }
-
-                // Most appends only extend an open extent, which changes no record of the map.
-                if !edits.is_empty() {
-                    self.encode_edits(change, segment, &mut edits, out)?;
-                }
-            }
-            out.finish(rest);
+        MapUpdate {
+            segments: self,
+            map,
+            segment,
+            edits: Vec::new(),
         }
-        Ok(())
     }
 
     /// Drains the `edits` that `change` has caused, and adds the changed records of the map to
@@ -310,5 +278,59 @@ impl Segments {
             }
         }
         Ok(())
+    }
+}
+
+/// The map while a write changes it.
+pub(crate) struct MapUpdate<'s> {
+    segments: &'s Segments,
+    map: MutexGuard<'s, SegmentMap>,
+    /// The newest segment.
+    segment: u64,
+    /// Empty between two changes.
+    edits: Vec<Edit>,
+}
+
+impl MapUpdate<'_> {
+    /// Adds a batch up to the end of `change` to `out`, with the number of the newest segment in
+    /// the keys of its entries. Applies the change to the map, and adds the changed records of the
+    /// map to `out` too.
+    #[inline]
+    pub(crate) fn add<'a>(
+        &mut self,
+        change: &EntryChange,
+        cursor: &mut BatchCursor<'a>,
+        out: &mut BatchJoiner<'a>,
+    ) -> Result<()> {
+        let MapUpdate {
+            segments,
+            map,
+            segment,
+            edits,
+        } = self;
+        let group = change.group;
+
+        // Divide the puts into extents. Each full extent enters the map at once, and the last one
+        // stays in the builder.
+        let mut builder = ExtentBuilder::new(change.indexes.start, *segment);
+        out.add_through(cursor, change, *segment, |record_len| {
+            if let Some(full_extent) = builder.push(record_len) {
+                map.insert(group, full_extent, edits);
+            }
+        });
+
+        match change.op {
+            EntryOp::Append { .. } | EntryOp::Put { .. } => {
+                map.insert(group, builder.finish(change), edits)
+            }
+            EntryOp::Delete => map.remove(group, &change.indexes, edits),
+            EntryOp::Close => map.close(group, edits),
+        }
+
+        // Most appends only extend an open extent, which changes no record of the map.
+        if edits.is_empty() {
+            return Ok(());
+        }
+        segments.encode_edits(change, *segment, edits, out)
     }
 }

@@ -3,8 +3,10 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
+use super::deleted_ranges::DeletedRanges;
 use super::flush::{Flusher, Switch};
 use super::segments::Segments;
 use super::wal_files::WalFiles;
@@ -14,8 +16,9 @@ use crate::db::parts::Parts;
 use crate::db::signals::mailbox::Mailbox;
 use crate::db::wal::{Wal, Writer};
 use crate::error::Result;
+use crate::format::row_notes::RowRun;
 use crate::format::write_batch::HEADER_LEN;
-use crate::format::write_batch::{BatchJoiner, EncodedBatch};
+use crate::format::write_batch::{BatchCursor, BatchJoiner, EncodedBatch};
 
 /// Joins the batches of a write, keeps the segment map and the copy of the states in step with it,
 /// and passes it to the WAL. Each switch of the WAL *seals* the newest segment.
@@ -25,6 +28,8 @@ pub(crate) struct SegmentWriter {
     mailbox: Arc<Mailbox>,
     files: Arc<WalFiles>,
     segments: Arc<Segments>,
+    /// Only the holder of the [`Writer`] locks this.
+    deleted_ranges: Mutex<DeletedRanges>,
     pub flusher: Flusher,
 }
 
@@ -41,6 +46,7 @@ impl SegmentWriter {
             mailbox: Arc::clone(&parts.mailbox),
             files: Arc::clone(files),
             segments: Arc::clone(segments),
+            deleted_ranges: Mutex::default(),
             flusher: Flusher::new(parts, files, options),
         }
     }
@@ -62,7 +68,7 @@ impl SegmentWriter {
             .map(|batch| batch.borrow().bytes().len() as u64)
             .sum();
         if let Some(switch) = self.flusher.prepare_write(writer, bytes)? {
-            self.report_seal(&switch);
+            self.after_switch(&switch);
         }
 
         // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
@@ -80,10 +86,8 @@ impl SegmentWriter {
         let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         let switches = self.flushes.switches();
 
-        // Join the batches into one, with their entries in the segment that is now the newest.
         let mut joined = writer.joiner();
-        self.segments
-            .join_and_update_map(batches.clone(), switches, &mut joined)
+        self.join(batches.clone(), switches, &mut joined)
             .map_err(|e| self.wal.fail(e))?;
         if joined.bytes().len() == HEADER_LEN {
             return Ok(());
@@ -115,6 +119,46 @@ impl SegmentWriter {
         Ok(())
     }
 
+    /// Adds the batches to `out`, with their entries in the segment that is now the newest.
+    #[inline]
+    fn join<'a>(
+        &self,
+        batches: impl Iterator<Item = &'a EncodedBatch>,
+        switches: u64,
+        out: &mut BatchJoiner<'a>,
+    ) -> Result<()> {
+        let mut map = self.segments.begin_update(switches);
+
+        for batch in batches {
+            // The cursor only moves forward, so take rows and entries in the order of their places.
+            let mut cursor = out.begin(batch);
+            let mut rows = batch.rows().iter().peekable();
+            for change in batch.entries() {
+                while let Some(run) = rows.next_if(|run| run.position < change.position()) {
+                    self.add_rows(batch, run, &mut cursor, out)?;
+                }
+                map.add(change, &mut cursor, out)?;
+            }
+
+            for run in rows {
+                self.add_rows(batch, run, &mut cursor, out)?;
+            }
+            out.finish(cursor);
+        }
+        Ok(())
+    }
+
+    fn add_rows<'a>(
+        &self,
+        batch: &EncodedBatch,
+        run: &RowRun,
+        cursor: &mut BatchCursor<'a>,
+        out: &mut BatchJoiner<'a>,
+    ) -> Result<()> {
+        let mut ranges = self.deleted_ranges.lock();
+        ranges.add_run(&self.segments.families, batch, run, cursor, out)
+    }
+
     /// Seals the newest segment before it is full, and waits until all memtables are in SST files.
     pub(crate) fn seal(&self) -> Result<()> {
         // The switch has to wait for an earlier flush and for a sync. Do both before taking the
@@ -123,16 +167,18 @@ impl SegmentWriter {
         self.flusher.sync_if_needed()?;
 
         let writer = self.wal.lock();
-        self.report_seal(&self.flusher.switch(&writer)?);
+        self.after_switch(&self.flusher.switch(&writer)?);
         drop(writer);
 
         self.flushes.wait_for_flush();
         Ok(())
     }
 
-    /// Tells the reclaimer and the log of a sealed segment.
+    /// Starts anew with the deleted ranges, and tells the reclaimer and the log of the sealed
+    /// segment.
     #[cold]
-    fn report_seal(&self, switch: &Switch) {
+    fn after_switch(&self, switch: &Switch) {
+        *self.deleted_ranges.lock() = DeletedRanges::default();
         self.mailbox.post(|events| events.flushed = true);
 
         // Without a write since the open, the segment was empty and RocksDB has kept its WAL.

@@ -217,7 +217,7 @@ fn range_in_a_family_of_the_store_is_refused() {
 }
 
 #[test]
-fn many_ranges_cause_a_flush() {
+fn many_disjoint_ranges_cause_a_flush() {
     let dir = scratch().unwrap();
     let options = StoreOptions::default()
         .with_column_families([FAMILY])
@@ -225,12 +225,9 @@ fn many_ranges_cause_a_flush() {
     let storage = RaftMachineStorage::create(&dir, options).unwrap();
     let first_wal = wal_files(dir.path()).pop();
 
-    for _ in 0..513 {
-        storage
-            .batch()
-            .delete_range(FAMILY, "a".."b")
-            .write()
-            .unwrap();
+    for number in 0..513_u16 {
+        let range = number.to_be_bytes()..(number + 1).to_be_bytes();
+        storage.batch().delete_range(FAMILY, range).write().unwrap();
     }
 
     assert!(wal_files(dir.path()).pop() > first_wal);
