@@ -174,8 +174,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Starts anew with the deleted ranges, and tells the reclaimer and the log of the sealed
-    /// segment.
+    /// Forgets the deleted ranges of the old memtables, wakes the reclaimer, and logs the seal.
     #[cold]
     fn after_switch(&self, switch: &Switch) {
         *self.deleted_ranges.lock() = DeletedRanges::default();

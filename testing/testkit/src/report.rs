@@ -65,7 +65,8 @@ fn cells(row: &Row, ratio: String) -> [String; 6] {
         range => range.map(rounded),
     };
     let value = rounded(row.spread.value);
-    let (figure, system) = (row.figure.clone(), row.system.clone());
+    let figure = row.figure.clone();
+    let system = row.system.clone();
     [figure, system, value, low, high, ratio]
 }
 
