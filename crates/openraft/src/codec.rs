@@ -4,6 +4,8 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::io;
 
+use rmp_serde::config::{BytesMode, DefaultConfig, HumanReadableConfig};
+use rmp_serde::decode::ReadRefReader;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -74,6 +76,10 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
 /// `#[serde(default)]`, and use tagged and untagged enums. Unlike JSON, maps can have keys of any
 /// type.
 ///
+/// The storage packs a long `Vec<u8>`, which then costs about as much as a `String`. Within a tagged
+/// enum, an untagged enum or a flattened struct, serde still reads each byte on its own; use
+/// `bytes::Bytes` or `serde_bytes` there.
+///
 /// The format loses some values: it reads `Some(None)` and `Some(())` as `None`. The storage
 /// therefore reads each new entry again, and uses [RON](https://docs.rs/ron), which also stores
 /// names, if its structure has changed. A direct call of [`Codec::encode`] has no such check. See
@@ -91,23 +97,30 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
     }
 
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        to_message_pack(entry)
+        to_message_pack(entry, BytesMode::Normal)
     }
 
     fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-        T::deserialize(&mut deserializer).map_err(io::Error::other)
+        T::deserialize(&mut message_pack_reader(bytes)).map_err(io::Error::other)
     }
 }
 
-/// Encodes a value as the codec [`MessagePack`] does.
-pub(crate) fn to_message_pack(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let serializer = rmp_serde::Serializer::new(&mut bytes).with_struct_map();
+/// Encodes a value in MessagePack with names. `mode` says which values become byte strings.
+pub(crate) fn to_message_pack(value: &impl Serialize, mode: BytesMode) -> io::Result<Vec<u8>> {
     // Within tagged enums, serde expects types such as `IpAddr` in their human-readable form.
-    let written = value.serialize(&mut serializer.with_human_readable());
-    written.map_err(io::Error::other)?;
-    Ok(bytes)
+    let mut serializer = rmp_serde::Serializer::new(Vec::new())
+        .with_human_readable()
+        .with_struct_map()
+        .with_bytes(mode);
+    value.serialize(&mut serializer).map_err(io::Error::other)?;
+    Ok(serializer.into_inner())
+}
+
+/// Returns the deserializer for a result of [`to_message_pack`].
+pub(crate) fn message_pack_reader(
+    bytes: &[u8],
+) -> rmp_serde::Deserializer<ReadRefReader<'_, [u8]>, HumanReadableConfig<DefaultConfig>> {
+    rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable()
 }
 
 /// The codec of entries that [`MessagePack`] would change.

@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use crate::codec::{Codec, MessagePack, Postcard, Ron};
 use crate::error::{Error, Result};
 use crate::fields::lost_field;
+use crate::packed::Packed;
 use crate::shape::Shape;
 use crate::types::{Record, Types};
 
@@ -109,6 +110,14 @@ fn round_trip<T: Serialize + 'static>(codec: &dyn Codec<T>, value: &T) -> io::Re
     Ok(Readable { bytes, keeps_shape })
 }
 
+/// Returns the packed bytes of an entry, if it gains from packing and keeps its structure.
+fn pack<T: Serialize + DeserializeOwned>(entry: &T) -> Option<Vec<u8>> {
+    let shape = Shape::of(entry).filter(Packed::suits)?;
+    let bytes = Packed.encode(entry).ok()?;
+    let read: T = Packed.decode(&bytes).ok()?;
+    (Shape::of(&read)? == shape).then_some(bytes)
+}
+
 /// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
 /// the first that keeps its fields. A refusal would stop each leader to which a client sends this
 /// command.
@@ -118,6 +127,10 @@ fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
 ) -> io::Result<(&'static str, Vec<u8>)> {
     static POSTCARD_WARNING: Once = Once::new();
     static AMBIGUITY_WARNING: Once = Once::new();
+
+    if let Some(bytes) = pack(entry) {
+        return Ok((Packed::NAME, bytes));
+    }
 
     let codecs: [&'static dyn Codec<T>; 3] = [&MessagePack, &Ron, &Postcard];
     let mut fallback = None;
@@ -168,6 +181,7 @@ pub(crate) fn codec_of<'a, T: Types>(
     match &*String::from_utf8_lossy(&entry.context) {
         Postcard::NAME => Ok(&Postcard),
         MessagePack::NAME => Ok(&MessagePack),
+        Packed::NAME => Ok(&Packed),
         Ron::NAME => Ok(&Ron),
         name if name == codec.name() => Ok(codec),
         name => Err(Error::invalid(

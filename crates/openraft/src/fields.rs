@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use rmp_serde::config::BytesMode;
 use ron::Value;
 use serde::Serialize;
 
@@ -25,7 +26,7 @@ struct Fields(BTreeMap<Value, Vec<u64>>);
 impl Fields {
     /// Returns the fields of a value, or `None` if it cannot be serialized.
     fn of(value: &impl Serialize) -> Option<Fields> {
-        let bytes = to_message_pack(value).ok()?;
+        let bytes = to_message_pack(value, BytesMode::Normal).ok()?;
         let tree = MessagePack.decode(&bytes).ok()?;
 
         let mut fields = Fields::default();

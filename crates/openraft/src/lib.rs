@@ -134,6 +134,7 @@ mod fields;
 #[cfg(feature = "openraft-0-9")]
 mod legacy;
 mod log_storage;
+mod packed;
 mod shape;
 mod types;
 #[cfg(feature = "openraft-0-10")]

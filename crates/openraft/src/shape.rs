@@ -12,6 +12,10 @@ use serde::ser::{self, Serializer};
 #[derive(Default, PartialEq)]
 pub(crate) struct Shape {
     sum: u64,
+    /// The number of `u8`, such as the elements of a `Vec<u8>`.
+    pub(crate) single_bytes: usize,
+    /// The total length of the byte strings, such as a `bytes::Bytes`.
+    pub(crate) bytes_in_strings: usize,
     /// Whether the present part is in the key of a map. Text counts as a name there, because the
     /// fields of a flattened struct are such keys.
     is_in_key: bool,
@@ -32,7 +36,7 @@ impl Shape {
 }
 
 /// Returns the FNV-1a hash of a text. The function is `const`, so that method names are hashed at
-/// compile time, and each byte of a `Vec<u8>` costs only one addition.
+/// compile time, and each byte of a `Vec<u8>` costs only two additions.
 const fn hash(text: &str) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     let mut bytes = text.as_bytes();
@@ -69,9 +73,9 @@ impl Serializer for &mut Shape {
 
     parts! { self -> () = ();
         serialize_i8(_: i8) serialize_i16(_: i16) serialize_i32(_: i32) serialize_i64(_: i64)
-        serialize_u8(_: u8) serialize_u16(_: u16) serialize_u32(_: u32) serialize_u64(_: u64)
+        serialize_u16(_: u16) serialize_u32(_: u32) serialize_u64(_: u64)
         serialize_i128(_: i128) serialize_u128(_: u128) serialize_f32(_: f32) serialize_f64(_: f64)
-        serialize_bool(_: bool) serialize_char(_: char) serialize_bytes(_: &[u8])
+        serialize_bool(_: bool) serialize_char(_: char)
         serialize_none() serialize_unit()
         serialize_unit_struct(name: &'static str) [name]
         serialize_unit_variant(name: &'static str, _: u32, variant: &'static str) [name, variant]
@@ -83,6 +87,19 @@ impl Serializer for &mut Shape {
         serialize_tuple_struct(name: &'static str, _: usize) [name]
         serialize_tuple_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
         serialize_struct_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
+    }
+
+    #[inline]
+    fn serialize_u8(self, _: u8) -> Result<(), Error> {
+        self.add(const { hash("serialize_u8") });
+        self.single_bytes += 1;
+        Ok(())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
+        self.add(const { hash("serialize_bytes") });
+        self.bytes_in_strings += bytes.len();
+        Ok(())
     }
 
     fn serialize_str(self, text: &str) -> Result<(), Error> {
