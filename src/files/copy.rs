@@ -2,7 +2,7 @@
 
 pub(crate) mod file;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use self::file::copy_writable;
 use crate::error::{Error, Reason, Result};
@@ -16,33 +16,73 @@ use crate::files::whole_dir::{check_vacant, check_whole};
 /// files with the original through hard links.
 const IMMUTABLE_SUFFIXES: [&str; 3] = [".sst", ".blob", ".snap"];
 
+/// Gets the length of each file after it is copied or linked.
+pub(crate) type OnCopied<'a> = &'a dyn Fn(u64);
+
 /// Copies a closed store durably. The copy has its WALs in its database directory, even if the
 /// original keeps them elsewhere.
 ///
 /// Fails if `from` is itself an unfinished copy, or if `to` is not empty or lies inside `from`.
-pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_store(from: &Path, to: &Path, on_copied: OnCopied<'_>) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
     check_not_inside(from, to)?;
 
-    copy_dir(from, to)?;
-    copy_outside_wals(from, to)
+    copy_dir(from, to, on_copied)?;
+    copy_outside_wals(from, to, on_copied)
 }
 
 /// Copies only the database and the WALs of the closed store in `from` to the store in `to`.
 #[cfg(feature = "tools")]
-pub(crate) fn copy_database(from: &Path, to: &Path) -> Result<()> {
-    copy_dir(&from.join(DATABASE_DIR), &to.join(DATABASE_DIR))?;
-    copy_outside_wals(from, to)
+pub(crate) fn copy_database(from: &Path, to: &Path, on_copied: OnCopied<'_>) -> Result<()> {
+    copy_dir(&from.join(DATABASE_DIR), &to.join(DATABASE_DIR), on_copied)?;
+    copy_outside_wals(from, to, on_copied)
 }
 
 /// Copies the WALs into the database of the copy, if the original keeps them elsewhere.
-fn copy_outside_wals(from: &Path, to: &Path) -> Result<()> {
-    let has_outside_wals = wal_dir::recorded_path(from)?.is_some();
-    if has_outside_wals {
-        copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR))?;
+fn copy_outside_wals(from: &Path, to: &Path, on_copied: OnCopied<'_>) -> Result<()> {
+    if let Some(wals) = outside_wals(from)? {
+        copy_dir(&wals, &to.join(DATABASE_DIR), on_copied)?;
     }
     Ok(())
+}
+
+/// Returns the directory of a store's WALs, unless they are in its database.
+fn outside_wals(store: &Path) -> Result<Option<PathBuf>> {
+    match wal_dir::recorded_path(store)? {
+        Some(_) => wal_dir::find(store).map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Returns the bytes that a copy takes from `dirs` and from the outside WALs of `store`. Skips what
+/// cannot be read, which the copy will report.
+pub(crate) fn bytes_to_copy(store: &Path, dirs: &[&Path]) -> u64 {
+    let wals = outside_wals(store).unwrap_or_default();
+    let dirs = dirs.iter().copied().chain(wals.as_deref());
+    dirs.map(bytes_below).sum()
+}
+
+/// Returns the length of the files below `dir`, except for the [omitted](is_omitted) ones.
+fn bytes_below(dir: &Path) -> u64 {
+    let mut bytes = 0;
+    for path in list(dir).unwrap_or_default() {
+        if is_omitted(&path.file_name().unwrap_or_default().to_string_lossy()) {
+            continue;
+        }
+
+        if path.is_dir() {
+            bytes += bytes_below(&path);
+        } else {
+            bytes += file_len(&path);
+        }
+    }
+    bytes
+}
+
+/// Returns the length of a file for a report of progress, or 0 if it is unknown.
+pub(crate) fn file_len(path: &Path) -> u64 {
+    path.metadata().map_or(0, |metadata| metadata.len())
 }
 
 /// Refuses a destination inside the store, because the copy would then contain itself.
@@ -64,7 +104,7 @@ pub(crate) fn check_not_inside(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Copies a directory recursively and durably, except for the [omitted](is_omitted) files.
-fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir(from: &Path, to: &Path, on_copied: OnCopied<'_>) -> Result<()> {
     make_dir(to)?;
 
     for path in list(from)? {
@@ -75,9 +115,10 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         }
 
         if path.is_dir() {
-            copy_dir(&path, &target)?;
+            copy_dir(&path, &target, on_copied)?;
         } else {
             copy_file(&path, &target)?;
+            on_copied(file_len(&path));
         }
     }
 

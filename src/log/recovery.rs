@@ -59,6 +59,17 @@ struct ScannedLog {
 /// # Errors
 /// [`Reason::Corruption`] for the first violation. Nothing was written.
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
+    load_with_progress(db, dir, group, depth, || {})
+}
+
+/// Loads a group like [`load`], and calls `on_entry` for each entry that it scans.
+pub(crate) fn load_with_progress(
+    db: &Db,
+    dir: &SnapshotDir,
+    group: u64,
+    depth: Depth,
+    on_entry: impl Fn(),
+) -> Result<GroupState> {
     let start = Instant::now();
     let mut decoded = 0;
     let state = load_with(db, group, |empty_log, last, applied| {
@@ -67,7 +78,10 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
         let applied = applied.min(last.last_index);
         let known_terms = terms_before_scan(db, group, empty_log, applied, depth)?;
         decoded = last.last_index - known_terms.last();
-        scan_log(db, group, known_terms, last, require_intact)
+        scan_log(db, group, known_terms, last, |index, stored_term| {
+            on_entry();
+            require_intact(index, stored_term)
+        })
     })?;
 
     if let Some(record) = &state.snapshot {

@@ -8,12 +8,14 @@
 //! [`verify`] their copy: the backup while the other members still have intact data, and the
 //! restore because the files may have changed since.
 
+pub(crate) mod progress;
 pub(crate) mod report;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use self::progress::{CopyProgress, Unobserved};
 use self::report::BackupReport;
 use super::RaftStore;
 use crate::commit::demand::SyncNeed;
@@ -25,7 +27,7 @@ use crate::db::open::offline;
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::changes::{create_empty, make_dir, make_private, remove_file, sync_dir};
-use crate::files::copy::{check_not_inside, copy_store};
+use crate::files::copy::{OnCopied, bytes_to_copy, check_not_inside, copy_store, file_len};
 use crate::files::incremental;
 use crate::files::listing::{list, list_if_present};
 use crate::files::lock::Lock;
@@ -116,7 +118,7 @@ impl RaftStore {
             let database = self.inner.db.path();
             let snapshots = self.inner.snapshots.path();
             self.copy_to(partial)
-                .and_then(|()| complete_backup(partial))
+                .and_then(|()| complete_backup(partial, &Unobserved))
                 .map_err(|error| name_originals(error, partial, database, snapshots))
         })
     }
@@ -150,7 +152,7 @@ impl RaftStore {
 
             receive(partial)?;
             sync_tree(partial)?;
-            complete_backup(partial)
+            complete_backup(partial, &Unobserved)
                 .map(drop)
                 .map_err(|error| lost_writes_to_corruption(error, partial).into())
         })
@@ -172,7 +174,7 @@ impl RaftStore {
     /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
-        restore_backup(backup.as_ref(), dir)
+        restore_backup(backup.as_ref(), dir, &Unobserved)
             .inspect_err(|error| log::debug!("restored no backup to {}: {error}", dir.display()))?;
 
         if log::log_enabled!(log::Level::Debug) {
@@ -225,17 +227,18 @@ impl RaftStore {
         // may end up in a directory that other users can read.
         make_private(&dir.join(DATABASE_DIR))?;
 
-        copy_snapshots(self.inner.snapshots.path(), dir)
+        copy_snapshots(self.inner.snapshots.path(), dir, &drop)
     }
 }
 
 /// Turns the new copy of a store into a backup: cuts off its torn writes, deletes the snapshot
 /// files that it does not refer to, verifies it, and creates the file that marks a backup.
-pub(crate) fn complete_backup(dir: &Path) -> Result<BackupReport> {
+pub(crate) fn complete_backup(dir: &Path, progress: &dyn CopyProgress) -> Result<BackupReport> {
+    progress.begin_checks();
     let db = open_checkpoint(dir)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
     prune_snapshots(&db, &snapshots)?;
-    verify(&db, &snapshots)?;
+    verify(&db, &snapshots, progress)?;
     let report = BackupReport::of(&db)?;
     drop(db);
 
@@ -258,11 +261,20 @@ fn sync_tree(dir: &Path) -> Result<()> {
 }
 
 /// Verifies the logs and snapshots of all groups, and the application's data.
-fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
-    for group in db.groups_with_any_record()? {
+fn verify(db: &Db, snapshots: &SnapshotDir, progress: &dyn CopyProgress) -> Result<()> {
+    let groups = db.groups_with_any_record()?;
+    let logs = groups
+        .iter()
+        .filter_map(|group| recovery::stored_range(db, *group));
+    let lengths = logs.map(|log| log.end.saturating_sub(log.start));
+    progress.begin_logs(lengths.fold(0, u64::saturating_add));
+
+    for group in groups {
         // A full load decodes every entry and reads the whole snapshot. Only its errors matter.
-        recovery::load(db, snapshots, group, Depth::Full)?;
+        recovery::load_with_progress(db, snapshots, group, Depth::Full, || progress.advance(1))?;
     }
+
+    progress.begin_checks();
     db.scrub_application()
 }
 
@@ -329,7 +341,7 @@ pub(crate) fn check_restored(dir: &Path) -> Result<()> {
 }
 
 /// Checks both paths before it writes anything, and then restores `backup` to `dir`.
-fn restore_backup(backup: &Path, dir: &Path) -> Result<()> {
+pub(crate) fn restore_backup(backup: &Path, dir: &Path, progress: &dyn CopyProgress) -> Result<()> {
     check_destination("dir", dir)?;
     if !classify(backup)?.has_store(backup)? {
         let reason = format!("{} holds no backup; correct the path", backup.display());
@@ -339,7 +351,7 @@ fn restore_backup(backup: &Path, dir: &Path) -> Result<()> {
 
     // The source may also be an ordinary store. The lock ensures that it is and stays closed.
     let _source_lock = Lock::shared(&backup.join(LOCK_FILE))?;
-    create_whole(dir, "dir", |partial| restore_to(backup, partial))
+    create_whole(dir, "dir", |partial| restore_to(backup, partial, progress))
         .map_err(|error| name_full_destination(error, dir))
 }
 
@@ -354,9 +366,10 @@ fn name_full_destination(error: Error, dir: &Path) -> Error {
 
 /// Copies a backup to the temporary directory `partial`, verifies the copy, and makes it a store
 /// with a new id.
-fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
-    copy_store(backup, partial)?;
-    check_copy(partial).map_err(|mut error| {
+fn restore_to(backup: &Path, partial: &Path, progress: &dyn CopyProgress) -> Result<()> {
+    progress.begin_files(bytes_to_copy(backup, &[backup]));
+    copy_store(backup, partial, &|bytes| progress.advance(bytes))?;
+    check_copy(partial, progress).map_err(|mut error| {
         replace_path_in_error(&mut error, partial, backup);
         error
     })?;
@@ -368,10 +381,15 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
 
 /// Verifies the copy of a backup. Call this before `renew_identity`, which replaces the sync
 /// marker: only the old marker can show that the WAL has lost its end.
-fn check_copy(dir: &Path) -> Result<()> {
+fn check_copy(dir: &Path, progress: &dyn CopyProgress) -> Result<()> {
+    progress.begin_checks();
     let db = offline::open(dir, offline::lock(dir)?)
         .map_err(|error| lost_writes_to_corruption(error, dir))?;
-    verify(&db, &SnapshotDir::unlocked(default_snapshot_dir(dir)))
+    verify(
+        &db,
+        &SnapshotDir::unlocked(default_snapshot_dir(dir)),
+        progress,
+    )
 }
 
 /// Turns an error about lost writes into the corruption of the newest WAL in `dir`, and passes
@@ -396,7 +414,7 @@ fn lost_writes_to_corruption(error: Error, dir: &Path) -> Error {
 }
 
 /// Links or copies the complete snapshot files in `from` into the backup in `dir`.
-pub(crate) fn copy_snapshots(from: &Path, dir: &Path) -> Result<()> {
+pub(crate) fn copy_snapshots(from: &Path, dir: &Path, on_copied: OnCopied<'_>) -> Result<()> {
     let to = &default_snapshot_dir(dir);
     make_dir(to)?;
 
@@ -405,6 +423,7 @@ pub(crate) fn copy_snapshots(from: &Path, dir: &Path) -> Result<()> {
             && is_final(name)
         {
             incremental::link_into(&file, to)?;
+            on_copied(file_len(&file));
         }
     }
     Ok(())

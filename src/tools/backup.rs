@@ -1,4 +1,4 @@
-//! Backups of closed stores.
+//! Backups of closed stores, and restores that report their progress.
 
 use std::path::Path;
 
@@ -8,13 +8,16 @@ use crate::db::open::offline;
 use crate::error::ErrorKind;
 use crate::error::Result;
 use crate::files::changes::{create_empty, make_dir};
-use crate::files::copy::{check_not_inside, copy_database};
+use crate::files::copy::{bytes_to_copy, check_not_inside, copy_database};
 use crate::files::lock::Lock;
 use crate::files::paths::{CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, default_snapshot_dir};
 use crate::files::wal_dir;
 use crate::files::whole_dir::create_whole;
+use crate::storage::backup::progress::{CopyProgress, Unobserved};
 use crate::storage::backup::report::BackupReport;
-use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, name_originals};
+use crate::storage::backup::{
+    check_restored, complete_backup, copy_snapshots, name_originals, restore_backup,
+};
 
 /// Makes the same backup of a closed store as [`RaftStore::backup`](crate::RaftStore::backup). It
 /// writes nothing to the store, which can thus be on a read-only mount. `snapshots` is the
@@ -24,6 +27,19 @@ use crate::storage::backup::{check_restored, complete_backup, copy_snapshots, na
 /// [`ErrorKind::Locked`]: the store is in use. Otherwise as
 /// [`RaftStore::open`](crate::RaftStore::open) and `RaftStore::backup`.
 pub fn backup(store: &Path, snapshots: Option<&Path>, dir: &Path) -> Result<BackupReport> {
+    backup_with_progress(store, snapshots, dir, &Unobserved)
+}
+
+/// Makes a [`backup`], and reports its stages to `progress`.
+///
+/// # Errors
+/// As [`backup`].
+pub fn backup_with_progress(
+    store: &Path,
+    snapshots: Option<&Path>,
+    dir: &Path,
+    progress: &dyn CopyProgress,
+) -> Result<BackupReport> {
     require_store(store)?;
     check_restored(store)?;
     check_destination("backup", dir)?;
@@ -44,15 +60,27 @@ pub fn backup(store: &Path, snapshots: Option<&Path>, dir: &Path) -> Result<Back
     create_whole(dir, "backup", |partial| {
         make_dir(partial)?;
         offline::write_marker_of_copy(store, &wal_dir, partial)?;
-        copy_database(store, partial)?;
-        copy_snapshots(&snapshots, partial)?;
+
+        progress.begin_files(bytes_to_copy(store, &[&database, &snapshots]));
+        let on_copied = |bytes| progress.advance(bytes);
+        copy_database(store, partial, &on_copied)?;
+        copy_snapshots(&snapshots, partial, &on_copied)?;
 
         // The copy has the same corrupt SST files, which its open must find before a compaction.
         if store.join(CORRUPTION_FILE).exists() {
             create_empty(&partial.join(CORRUPTION_FILE))?;
         }
 
-        complete_backup(partial)
+        complete_backup(partial, progress)
             .map_err(|error| name_originals(error, partial, &database, &snapshots))
     })
+}
+
+/// Restores a backup like [`RaftStore::restore`](crate::RaftStore::restore), and reports its stages
+/// to `progress`.
+///
+/// # Errors
+/// As `RaftStore::restore`.
+pub fn restore_with_progress(backup: &Path, dir: &Path, progress: &dyn CopyProgress) -> Result<()> {
+    restore_backup(backup, dir, progress)
 }

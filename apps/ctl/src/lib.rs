@@ -39,9 +39,10 @@ macro_rules! outln {
 /// Prints one line of [printable](printable::printable) text to stderr. It hides the macro of the
 /// standard library, so that no message can bypass it.
 macro_rules! eprintln {
-    ($($arg:tt)*) => {
-        std::eprintln!("{}", $crate::printable::printable(&format!($($arg)*)))
-    };
+    ($($arg:tt)*) => {{
+        let line = $crate::printable::printable(&format!($($arg)*));
+        $crate::progress::suspend(|| std::eprintln!("{line}"))
+    }};
 }
 
 mod args;
@@ -57,6 +58,7 @@ mod import;
 mod online;
 mod output;
 mod printable;
+mod progress;
 mod repair_plan;
 mod scan;
 mod supply;

@@ -1,17 +1,9 @@
 //! Output that several commands share.
 
 use anyhow::Result;
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
 use crate::args::Common;
-
-/// Returns a progress bar on stderr; it is hidden when stderr is no terminal.
-pub fn progress_bar(entries: u64) -> Result<ProgressBar> {
-    let style =
-        ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} entries, {eta} left")?;
-    Ok(ProgressBar::new(entries).with_style(style))
-}
 
 /// Formats bytes as hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {

@@ -4,6 +4,7 @@ pub mod log;
 
 use std::cell::OnceCell;
 use std::fmt;
+use std::ops::Range;
 
 use anyhow::Result;
 use raft_rocks::internal::record::{
@@ -99,11 +100,17 @@ impl States {
 
     /// Returns the number of entries between the recorded bounds, 0 if a bound is faulty.
     pub fn expected_entries(&self) -> u64 {
+        self.expected_entries_in(0..u64::MAX)
+    }
+
+    /// Returns the number of [expected entries](Self::expected_entries) within `indexes`.
+    pub fn expected_entries_in(&self, indexes: Range<u64>) -> u64 {
         let (Ok(first), Ok(last)) = (&self.first, &self.last) else {
             return 0;
         };
-        let end = last.last_index.saturating_add(1);
-        end.saturating_sub(first.first_index)
+        let start = first.first_index.max(indexes.start);
+        let end = last.last_index.saturating_add(1).min(indexes.end);
+        end.saturating_sub(start)
     }
 }
 

@@ -8,13 +8,16 @@ use crate::args::{Common, CopyArgs};
 use crate::directory::{check_destination, check_owner};
 use crate::exit::Exit;
 use crate::output::hex;
+use crate::progress::{self, CopyStages};
 
 pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     // The backup shares files with the store, so both need the same owner.
     check_owner(&args.from)?;
 
     let snapshots = common.snapshots.as_deref();
-    let report = tools::backup(&args.from, snapshots, &args.to).context("making the backup")?;
+    let report =
+        tools::backup_with_progress(&args.from, snapshots, &args.to, &CopyStages::default())
+            .context("making the backup")?;
     let id = hex(&report.store_id);
 
     outln!("backup of store {id} in {}", args.to.display());
@@ -24,10 +27,14 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
 pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
     common.check_no_snapshot_dir()?;
     check_destination(&args.to)?;
-    RaftStore::restore(&args.from, &args.to).context("restoring the backup")?;
+    tools::restore_with_progress(&args.from, &args.to, &CopyStages::default())
+        .context("restoring the backup")?;
 
+    let opening = progress::activity("opening the new store");
     let store =
         RaftStore::open(&args.to, tools::options(&args.to)?).context("opening the new store")?;
+    drop(opening);
+
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     let incomplete_groups = store.incomplete_groups()?;
     store.close()?;

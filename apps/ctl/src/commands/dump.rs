@@ -1,9 +1,12 @@
 //! `dump`: prints states and entries, and marks the corrupt ones.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
+use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result};
+use indicatif::ProgressBar;
 use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 use raft_rocks::internal::record::{self, EntryView};
@@ -16,6 +19,7 @@ use crate::args::{Common, Data, DumpArgs};
 use crate::exit::Exit;
 use crate::output::{self, hex};
 use crate::printable::printable;
+use crate::progress;
 use crate::scan::States;
 
 pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
@@ -26,11 +30,11 @@ pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
         exit = Exit::from_store(refusal);
     }
 
-    for group in reader.groups() {
-        if !args.group.is_empty() && !args.group.contains(&group) {
-            continue;
-        }
+    let mut groups = reader.groups();
+    groups.retain(|group| args.group.is_empty() || args.group.contains(group));
 
+    let bar = progress_bar(args, &reader, &groups);
+    for group in groups {
         let states = States::read(&reader.view, group)?;
         let document = states_json(&states);
         if common.json {
@@ -40,11 +44,34 @@ pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
         }
 
         if !args.metadata {
-            let entries_exit = print_entries(common, args, &reader, group)?;
+            let entries_exit = print_entries(common, args, &reader, group, &bar)?;
             exit = exit.max(entries_exit);
         }
     }
     Ok(exit)
+}
+
+/// Returns a bar for the entries of `groups`. It is hidden unless they go to a file, because it
+/// would mix with those on a terminal, also behind a pipe.
+fn progress_bar(args: &DumpArgs, reader: &StoreReader, groups: &[u64]) -> ProgressBar {
+    if args.metadata || !is_stdout_a_file() {
+        return ProgressBar::hidden();
+    }
+
+    let mut entries: u64 = 0;
+    for group in groups {
+        // The dump reports an error when it reaches the group.
+        if let Ok(states) = States::read(&reader.view, *group) {
+            entries = entries.saturating_add(states.expected_entries_in(args.from..args.to));
+        }
+    }
+    progress::entries(entries)
+}
+
+fn is_stdout_a_file() -> bool {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+    let metadata = stdout.and_then(|file| file.metadata());
+    metadata.is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Prints the entries of a group. Returns [`Exit::Lost`] if one of them is corrupt.
@@ -53,6 +80,7 @@ fn print_entries(
     args: &DumpArgs,
     reader: &StoreReader,
     group: u64,
+    bar: &ProgressBar,
 ) -> Result<Exit> {
     let low = keys::entry(group, args.from);
     let high = match args.to {
@@ -64,6 +92,7 @@ fn print_entries(
     let mut exit = Exit::Sound;
     let mut written = Ok(());
     let scanned = reader.view.scan(&low, &high, |key, value| {
+        bar.inc(1);
         let document = entry_json(group, key, value, args.data);
         if is_corrupt(&document) {
             exit = Exit::Lost;

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::args::Common;
 use crate::diagnosis::Diagnosis;
-use crate::output::progress_bar;
+use crate::progress;
 use crate::scan::{GroupScan, States};
 use crate::supply::Supplies;
 
@@ -71,7 +71,7 @@ impl StoreReader {
             entries = entries.saturating_add(expected);
         }
 
-        let bar = progress_bar(entries)?;
+        let bar = progress::entries(entries);
         let rows = OnceCell::new();
         let read = |group: &u64| GroupScan::read(&self.view, *group, &rows, |count| bar.inc(count));
         let scans = groups.iter().map(read).collect();

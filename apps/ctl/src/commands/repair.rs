@@ -14,6 +14,7 @@ use crate::directory::check_owner;
 use crate::exit::Exit;
 use crate::online;
 use crate::output;
+use crate::progress;
 use crate::repair_plan::{RepairPlan, StoreRepair};
 use crate::scan::GroupScan;
 use crate::supply::Supplies;
@@ -112,9 +113,11 @@ fn repair(
         Some(dir) => dir.clone(),
         None => undo_dir(&args.store.dir)?,
     };
+    let copying = progress::activity("making the undo copy");
     locked
         .backup(&undo)
         .context("making the undo copy, whose place --undo can change; the store is unchanged")?;
+    drop(copying);
 
     let partly_changed = || {
         let undo = undo.display();

@@ -51,8 +51,7 @@ pub struct EngineArgs {
 
 pub fn import(common: &Common, args: &EngineArgs) -> Result<Exit> {
     args.paths.check()?;
-    let layout = RaftEngine::open(args, common)?;
-    write::import(&layout, &args.paths.store)
+    write::import(|| RaftEngine::open(args, common), &args.paths.store)
 }
 
 /// An open copy of the directory: raft-engine writes to every directory that it opens.

@@ -91,8 +91,7 @@ pub struct JsonArgs {
 
 pub fn import(common: &Common, args: &JsonArgs) -> Result<Exit> {
     args.paths.check()?;
-    let layout = Json::open(args, common)?;
-    write::import(&layout, &args.paths.store)
+    write::import(|| Json::open(args, common), &args.paths.store)
 }
 
 /// A database with this layout, opened read-only.

@@ -14,14 +14,17 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 
 use super::layout::{Group, Layout};
 use crate::exit::Exit;
-use crate::output::progress_bar;
+use crate::progress;
 
 /// The number of entries per write and per comparison.
 const ENTRIES_PER_WRITE: u64 = 1000;
 
 /// Creates the store under a temporary name, compares it, and moves it to `dir`.
-pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
+pub fn import<L: Layout>(open_source: impl FnOnce() -> Result<L>, dir: &Path) -> Result<Exit> {
+    let reading = progress::activity("reading the source");
+    let layout = &open_source()?;
     let groups = layout.groups()?;
+    drop(reading);
     ensure!(!groups.is_empty(), "the source has no groups");
 
     let entries: u64 = groups
@@ -29,7 +32,7 @@ pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
         .map(|group| group.last - group.base.index)
         .sum();
     // The progress counts each entry twice: for its copy and for its comparison.
-    let bar = progress_bar(2 * entries)?;
+    let bar = progress::entries(2 * entries);
     tools::create(dir, |partial| {
         copy(layout, &groups, partial, &bar)?;
         compare(layout, &groups, partial, &bar)
@@ -65,7 +68,7 @@ fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -
         let mut last_term = group.base.term;
         for batch in batches(group.log_range()) {
             let mut changes = Vec::new();
-            for index in batch.clone() {
+            for index in batch {
                 let entry = layout.entry(group, index)?;
                 ensure!(
                     entry.term >= last_term.max(1),
@@ -78,9 +81,9 @@ fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -
                 let mut value = Vec::new();
                 record::encode_entry(group.id, &entry, &mut value)?;
                 changes.push(Change::Put(keys::entry(group.id, index), value));
+                bar.inc(1);
             }
             editor.write(&changes)?;
-            bar.inc(batch.end - batch.start);
         }
 
         ensure!(
@@ -154,7 +157,7 @@ fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar
         compare_states(group, &storage)?;
 
         for batch in batches(group.log_range()) {
-            for copied in storage.read_entries(batch.clone(), None)? {
+            for copied in storage.read_entries(batch, None)? {
                 let source = layout.entry(group, copied.index)?;
                 ensure!(
                     copied == source,
@@ -162,8 +165,8 @@ fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar
                     group.id,
                     copied.index
                 );
+                bar.inc(1);
             }
-            bar.inc(batch.end - batch.start);
         }
     }
     Ok(store.close()?)

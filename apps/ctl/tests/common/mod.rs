@@ -91,6 +91,23 @@ pub fn ctl_once<I: AsRef<OsStr>>(args: impl IntoIterator<Item = I>) -> Output {
     }
 }
 
+/// Runs the tool on a terminal of `script`, from util-linux. `line` has its arguments in the syntax
+/// of a shell. Returns all that the terminal has received.
+pub fn on_terminal(line: &str) -> String {
+    let line = format!("'{}' {line}", env!("CARGO_BIN_EXE_raft-rocks-ctl"));
+    let start = Instant::now();
+    loop {
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+        let output = script.env("TERM", "xterm").output().unwrap();
+
+        if output.status.code() != Some(IN_USE) || start.elapsed() > LOCK_TIMEOUT {
+            assert!(output.status.success(), "{output:?}");
+            return String::from_utf8(output.stdout).unwrap();
+        }
+    }
+}
+
 /// Opens a store, again if it is in use.
 pub fn open(dir: &Path) -> RaftStore {
     let start = Instant::now();

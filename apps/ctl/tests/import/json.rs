@@ -102,6 +102,18 @@ fn import_copies_json_layout() {
     );
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn import_shows_progress_on_a_terminal_from_its_start() {
+    let places = Places::new();
+    drop(Origin::make(&places.source, &entries(1..11, 1), 1, 10));
+
+    let shown = common::on_terminal(&places.command("json", "--keep-term").join(" "));
+
+    assert!(shown.contains("reading the source"), "{shown}");
+    assert!(shown.contains("0/20 entries"), "{shown}");
+}
+
 /// In this layout the first index is that of the snapshot. Entries before it, and those of a
 /// replaced tail after the last index, are never deleted.
 #[test]
