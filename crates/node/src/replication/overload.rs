@@ -52,9 +52,18 @@ pub(super) enum Delivery {
 /// that it would rather do without.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
-    OnProbation { matched_index: u64 },
-    Slow { applied_index: u64 },
-    Fast { matched_index: u64 },
+    OnProbation {
+        matched_index: u64,
+    },
+    /// The probation counts first, because even a fast machine is overloaded for a moment when it
+    /// catches up after a setback.
+    Slow {
+        probation_ticks: Reverse<usize>,
+        applied_index: u64,
+    },
+    Fast {
+        matched_index: u64,
+    },
 }
 
 /// The load of one follower.
@@ -76,8 +85,10 @@ impl Load {
         }
 
         Some(if self.throttle.is_engaged() {
-            let applied_index = self.throttle.applied_index();
-            Standing::Slow { applied_index }
+            Standing::Slow {
+                probation_ticks: Reverse(self.probation_ticks),
+                applied_index: self.throttle.applied_index(),
+            }
         } else if self.probation_ticks > 0 {
             Standing::OnProbation { matched_index }
         } else {

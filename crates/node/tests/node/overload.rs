@@ -78,17 +78,21 @@ fn needed_slow_machine_sets_the_pace_next_to_followers_that_take_no_entries(effo
 brief_and_thorough!(needed_slow_machine_sets_the_pace_next_to_followers_that_take_no_entries);
 
 /// Node 3 catches up whenever its disk has space, and could then carry far more commands than the
-/// machine of node 2 applies until the next time.
+/// machine of node 2 applies until the next time. With the slower of its two machines, it reports
+/// an overload each time.
 #[test]
 fn follower_that_takes_entries_now_and_then_does_not_lift_the_throttle() {
-    let mut timeline = with_machines(&[MS, SLOW, MS], 1);
-    timeline.host(3).obstacle = Some(Obstacle::FullDiskWithGaps);
-    timeline.start_writers(1, 16);
-    let first_backlog = largest_backlog(&mut timeline, &[2], 3);
+    for apply_time in [MS, 5 * MS] {
+        let mut timeline = with_machines(&[MS, SLOW, apply_time], 1);
+        timeline.host(3).obstacle = Some(Obstacle::FullDiskWithGaps);
+        timeline.start_writers(1, 16);
+        let first_backlog = largest_backlog(&mut timeline, &[2], 3);
 
-    let later_backlog = largest_backlog(&mut timeline, &[2], 10);
+        let later_backlog = largest_backlog(&mut timeline, &[2], 10);
 
-    assert!(later_backlog <= first_backlog, "{later_backlog}");
+        println!("{apply_time:?}: backlog {first_backlog}, and later {later_backlog}");
+        assert!(later_backlog <= first_backlog);
+    }
 }
 
 /// A quarter of an election timeout would be 25 MiB of these commands.
