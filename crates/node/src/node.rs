@@ -287,7 +287,8 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Lets [`handle_readies`](Self::handle_readies) return before new commands are durable, so
-    /// that reads and heartbeats need not wait for the disk. A further call replaces the waker.
+    /// that reads, heartbeats and the replication of further commands need not wait for the disk. A
+    /// further call replaces the waker.
     ///
     /// A thread of the store calls `waker` when writes have ended or failed. Call `handle_readies`
     /// after each wake, and as always after each tick, so that a lost wake costs at most a tick.

@@ -198,9 +198,10 @@ fn node_that_is_dropped_with_pending_writes_restarts() {
     assert_eq!(cluster.count(1), 1);
 }
 
+/// The leader's first sync never ends, and no node ticks.
 #[test]
-fn proposals_during_a_sync_share_a_message_and_wait_at_most_a_tick() {
-    let mut cluster = new_cluster(2);
+fn commands_during_a_sync_of_the_leader_are_sent_at_once() {
+    let mut cluster = new_cluster(3);
     set_sync_time(&mut cluster, &[1], Duration::MAX);
     cluster.propose(1);
     cluster.take_traffic(2);
@@ -208,7 +209,23 @@ fn proposals_during_a_sync_share_a_message_and_wait_at_most_a_tick() {
     for _ in 0..5 {
         cluster.propose(1);
     }
-    cluster.tick(&[1], 1);
+
+    assert_eq!(cluster.take_traffic(2).with_entries, 5);
+    assert_eq!(cluster.count(2), 6);
+    assert!(cluster.node(1).storage().persisted_index() < FIRST_PROPOSAL_INDEX);
+}
+
+#[test]
+fn commands_before_one_call_share_a_message_during_a_sync() {
+    let mut cluster = new_cluster(2);
+    set_sync_time(&mut cluster, &[1], Duration::MAX);
+    cluster.propose(1);
+    cluster.take_traffic(2);
+
+    for _ in 0..5 {
+        cluster.node(1).propose("x").unwrap();
+    }
+    cluster.settle();
 
     assert_eq!(cluster.take_traffic(2).with_entries, 1);
     assert_eq!(cluster.follower(2).lag, 0);

@@ -74,18 +74,13 @@ impl Follower {
         self.report = report;
     }
 
-    pub(super) fn send<S: Storage>(
-        &mut self,
-        raft: &mut Raft<S>,
-        mut window: Window,
-        last_index: u64,
-    ) {
+    pub(super) fn send<S: Storage>(&mut self, raft: &mut Raft<S>, mut window: Window) {
         if self.is_full() {
             // Keep sending, but one message at a time. A follower with a full disk drops commands,
             // but still accepts the entries of elections and configuration changes.
             window.messages = 1;
         }
-        self.flow.send(raft, window, last_index);
+        self.flow.send(raft, window);
     }
 
     pub(super) fn delivery<S: Storage>(&self, raft: &Raft<S>) -> Delivery {

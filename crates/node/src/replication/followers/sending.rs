@@ -19,24 +19,7 @@ impl Followers {
 
         for (id, follower) in &mut self.by_id {
             if !self.overload.withholds_entries(*id) {
-                follower.send(raft, self.window, self.replicated_index);
-            }
-        }
-    }
-
-    /// Continues to send to the followers that were not sent all entries in the last
-    /// [`replicate`](Self::replicate), or that await a new commit index. The other followers get
-    /// newer entries only in the next one.
-    pub(crate) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
-        for (id, follower) in &mut self.by_id {
-            if self.overload.withholds_entries(*id) {
-                continue;
-            }
-
-            let progress = raft.prs().get(*id);
-            let lags = progress.is_some_and(|progress| progress.next_idx <= self.replicated_index);
-            if lags || follower.flow.has_awaited_commit(raft) {
-                follower.send(raft, self.window, self.replicated_index);
+                follower.send(raft, self.window);
             }
         }
     }
