@@ -500,8 +500,8 @@ pub enum Reason {
         family: String,
     },
 
-    /// A key, value or entry context is too long for its length field.
-    #[error("{what} too long: {len} bytes, the limit is 4 GiB; split it")]
+    /// An entry, a row or another record is too long for RocksDB.
+    #[error("{what} too long: {len} bytes, the limit is 4095 MiB; split it")]
     TooLong {
         /// The part that is too long.
         what: &'static str,

@@ -7,7 +7,6 @@ use std::ops::ControlFlow;
 use crate::db::Db;
 use crate::error::{CorruptionKind, Result};
 use crate::format::keys;
-use crate::format::limits::check_len;
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 
@@ -20,8 +19,6 @@ pub(crate) fn encode(
     value: Option<&[u8]>,
 ) -> Result<()> {
     let key = keys::metadata(group, name);
-    check_len("name", key.len())?;
-
     match value {
         Some(value) => db.put_record(changes, &key, &record::encode_metadata(group, name, value)),
         None => db.delete_record(changes, &key),

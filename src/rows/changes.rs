@@ -82,7 +82,7 @@ impl ApplicationChange {
 
     /// Returns the lengths of the change's two fields: key and value, or start and end of a range.
     /// A missing field has length 0, and all rows of a buffer count as one field.
-    pub(super) fn field_lens(&self) -> [usize; 2] {
+    fn field_lens(&self) -> [usize; 2] {
         match &self.change {
             RowChange::Put { key, value } => [key.len(), value.len()],
             RowChange::Delete { key } => [key.len(), 0],

@@ -14,7 +14,7 @@ use super::changes::{ApplicationChange, RowChange, SHORTEST_OPEN_END};
 use super::ranges::KeyRange;
 use super::source::{FamilyUse, RowSource, readable_family};
 use crate::error::{Error, Reason, Result};
-use crate::format::limits::check_len;
+use crate::format::limits::check_record;
 use crate::format::row_notes::{RangeRecord, RowNote, RowRun, field_places};
 use crate::format::write_batch::{BatchEncoder, HEADER_LEN};
 
@@ -31,8 +31,8 @@ impl RowEncoder {
     /// Adds changes of the application's data to `encoder`, in their order.
     ///
     /// # Errors
-    /// A family does not exist, belongs to the store or takes no plain keys, a key or value is too
-    /// long, or `end_of` fails for a range.
+    /// A family does not exist, belongs to the store or takes no plain keys, or a range is too
+    /// long with its open end, or `end_of` fails for it.
     pub(crate) fn encode(
         &self,
         db: &dyn RowSource,
@@ -67,10 +67,6 @@ impl RowEncoder {
         let end_in_encoder = |batch: &WriteBatch| position + batch.size_in_bytes() - HEADER_LEN;
 
         for change in changes {
-            for len in change.field_lens() {
-                check_len("key or value", len)?;
-            }
-
             match &change.change {
                 RowChange::Put { key, value } => {
                     self.extend_open_end(key);
@@ -93,6 +89,7 @@ impl RowEncoder {
                     if range.start >= end {
                         continue;
                     }
+                    check_record("range", &range.start, &end)?;
 
                     let record_start = end_in_encoder(&batch);
                     batch.delete_range_cf(&handle, &range.start, &end);

@@ -259,7 +259,7 @@ impl MemStorageCore {
     pub fn append(&mut self, entries: &[Entry]) -> Result<()> {
         if let Some(last) = entries.last() {
             let batch = self.storage.batch().truncate(last.index.saturating_add(1));
-            or_panic(batch.append(entries).write());
+            or_panic(batch.append(entries).replicated().write());
         }
         self.store_commit();
         Ok(())

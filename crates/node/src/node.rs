@@ -199,7 +199,8 @@ impl<M: StateMachine> DurableNode<M> {
     ///   no majority of the future voters is live and has acknowledged an entry of this leader.
     ///   Or the current voters have a majority with disk space, and the future ones do not.
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
-    ///   not a member, no voter would remain, or the changes do not fit in an envelope.
+    ///   not a member, no voter would remain, or the changes do not fit in an envelope. Or they, or
+    ///   the members that they add up to, exceed [`MEMBERS_MAX`](raft_rocks::limits::MEMBERS_MAX).
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
         self.request_change(changes, None)
     }

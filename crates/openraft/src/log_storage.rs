@@ -262,7 +262,7 @@ impl<T: Types> GroupLog<T> {
         let log = self.group.log_range();
         let continues_log = |first: &Entry| first.index == log.end;
         if entries.first().is_none_or(continues_log) {
-            let batch = self.group.batch().append(&entries);
+            let batch = self.group.batch().append(&entries).replicated();
             return Ok(batch.submit(for_store(on_durable))?);
         }
 
@@ -280,7 +280,7 @@ impl<T: Types> GroupLog<T> {
             _ => None,
         };
 
-        let mut batch = self.group.batch().append(&entries);
+        let mut batch = self.group.batch().append(&entries).replicated();
         if let Some(last) = entries.last() {
             // Delete the old tail explicitly: the engine sees no conflict between two leaders of
             // one term.

@@ -1,8 +1,8 @@
 //! The steps of every write, whether it has one group or many, and whether it blocks or not.
 //!
 //! [`Pipeline::run`] takes a list of [`Part`]s and a [`Completion`]:
-//! 1. It reserves disk space and queue capacity. No write waits for those with a locked group, so a
-//!    full queue delays no unchecked write.
+//! 1. It checks the limits of size, and reserves disk space and queue capacity. No write waits for
+//!    those with a locked group, so a full queue delays no unchecked write.
 //! 2. It locks the groups, and validates and encodes all parts into one buffer. If a part is
 //!    refused, nothing has changed.
 //! 3. It passes the buffer to the group commit as one request, and so as one record of the WAL.
@@ -14,7 +14,7 @@ use std::sync::mpsc;
 
 use super::locked::{LockedWrite, RefusedPart};
 use super::part::{Part, total_demand};
-use super::{RaftLog, events};
+use super::{RaftLog, events, own_limits};
 use crate::commit::{Caller, GroupCommit};
 use crate::db::Db;
 use crate::error::{Error, Result};
@@ -63,8 +63,11 @@ impl<'a> Pipeline<'a> {
     where
         F: FnOnce(Result<()>) + Send + 'static,
     {
+        let demand = total_demand(parts);
+        own_limits::check(parts, demand.bytes).map_err(|error| self.report_refusal(error))?;
+
         let caller = self.caller(parts, &completion);
-        let reserved = self.commits.reserve(self.db, total_demand(parts), caller);
+        let reserved = self.commits.reserve(self.db, demand, caller);
         let reserved = reserved.map_err(|error| self.report_refusal(error))?;
 
         let mut write = LockedWrite::default();

@@ -1,6 +1,7 @@
-//! Transports that drop large messages.
+//! Transports that drop large messages, and the limits of members and rows.
 
-use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
+use raft_rocks::limits::MEMBERS_MAX;
 use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::Outcome;
 
@@ -119,4 +120,52 @@ fn start_refuses_a_limit_out_of_range() {
         assert!(config.command_bytes_max() <= limit);
         assert!(config.membership_data_bytes_max() <= limit);
     }
+}
+
+#[test]
+fn change_above_the_limit_of_members_is_refused() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    let leader = cluster.node(1);
+    let learners = |count| Vec::from_iter((3..).take(count).map(|id| (AddLearnerNode, id)));
+
+    let too_many_pairs = leader.change_members(&learners(100_000));
+    assert_refused(too_many_pairs, InvalidInput, "propose fewer");
+    let too_many_members = leader.change_members(&learners(MEMBERS_MAX - 1));
+    assert_refused(too_many_members, InvalidInput, "4097 members");
+    assert!(!leader.raw().has_ready());
+
+    leader.change_members(&learners(MEMBERS_MAX - 2)).unwrap();
+}
+
+#[test]
+fn bootstrap_above_the_limit_of_members_is_refused() {
+    let mut cluster = Cluster::without_nodes(Place::Memory);
+    let voters = Vec::from_iter(1..=MEMBERS_MAX as u64 + 1);
+
+    let result = cluster.start(1, |storage, config, machine| {
+        Node::bootstrap(storage, config, machine, &voters)
+    });
+
+    assert_refused(result, InvalidInput, "would have 4097 members");
+    assert_eq!(cluster.storage(1).creation_id(), None);
+}
+
+/// Such a group comes from an earlier release, or from another loop.
+#[test]
+fn group_above_the_limit_of_members_starts_and_can_shrink() {
+    let mut cluster = Cluster::without_nodes(Place::Memory);
+    let last_id = MEMBERS_MAX as u64 + 2;
+    let members = ([1], 2..=last_id).into();
+    let storage = cluster.storage(1);
+    let batch = storage.batch().set_applied_and_conf_state(0, &members);
+    batch.write().unwrap();
+    drop(storage);
+
+    cluster.start(1, Node::adopt).unwrap();
+    cluster.output(1);
+
+    let leader = cluster.node(1);
+    let addition = leader.change_members(&[(AddLearnerNode, last_id + 1)]);
+    assert_refused(addition, InvalidInput, "4099 members");
+    leader.change_members(&[(RemoveNode, last_id)]).unwrap();
 }

@@ -9,6 +9,7 @@ use expect_test::expect;
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::Batch;
+use raft_rocks::limits::KEY_BYTES_MAX;
 use raft_rocks_node::ErrorKind::{Failed, InvalidInput};
 use raft_rocks_node::{
     Context, DurableNode, Envelope, MachineResult, MachineTester, Outcome, RowMachine,
@@ -103,6 +104,24 @@ fn restore_replaces_all_owned_rows_and_is_followed_by_a_reload() {
         assert!(has_rows_of_leader(&group, 3));
         assert_eq!(group.node(3).machine().reloads, [1, 2]);
     }
+}
+
+/// The store refuses such a key only in the application's own writes.
+#[test]
+fn long_key_of_a_committed_command_is_applied_and_restored() {
+    let mut group = Group::new(FAMILIES);
+    group.config.envelope_bytes_max = 2 * KEY_BYTES_MAX;
+    group.bootstrap(1, || tables(1));
+    let key = "k".repeat(KEY_BYTES_MAX as usize + 1);
+
+    group.apply(format!("a {key} 1"));
+    group.join(2, tables(1));
+    group.wait_seconds(3);
+
+    assert!(group.errors.is_empty(), "{:?}", group.errors);
+    assert!(group.snapshot_bytes > 0);
+    assert_eq!(group.rows(2, "a").len(), 1);
+    assert!(has_rows_of_leader(&group, 2));
 }
 
 #[test]
