@@ -13,6 +13,12 @@ pub(crate) fn compress(data: &[u8]) -> Option<Vec<u8>> {
     (compressed.len() < data.len()).then_some(compressed)
 }
 
+/// Returns the original length that compressed data states. Its first bytes are enough.
+pub(crate) fn stated_len(compressed: &[u8]) -> Option<u64> {
+    let len = compressed.first_chunk()?;
+    Some(u32::from_le_bytes(*len).into())
+}
+
 /// Reverses [`compress`]. Returns `None` if the bytes are not valid compressed data.
 pub(crate) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
     let (len, block) = compressed.split_first_chunk::<4>()?;

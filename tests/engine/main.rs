@@ -37,6 +37,7 @@ mod fsync;
 mod group_commit;
 mod healing;
 mod indexes;
+mod limits;
 mod log_scripts;
 mod manifest;
 mod metadata;

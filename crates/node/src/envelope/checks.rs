@@ -18,6 +18,10 @@ const TRANSFER_BYTES_MAX: u64 = 1 << 56;
 /// The highest term. No group reaches it, and raft-rs would overflow at the end of the range.
 const TERM_MAX: u64 = 1 << 62;
 
+/// The most fences in a forward. A node adds one for each heartbeat interval without an outcome,
+/// and each becomes an entry that no limit of bytes counts.
+const FENCES_MAX: usize = 4096;
+
 pub(super) fn check_content(content: &Content) -> Result<()> {
     let route = content.route();
     if route.term > TERM_MAX {
@@ -31,7 +35,10 @@ pub(super) fn check_content(content: &Content) -> Result<()> {
             "request for a chunk",
         ),
         Content::Chunk(chunk) => (is_part_of(chunk.range(), chunk.snapshot), "chunk"),
-        Content::Forward(forward) => (has_numbered_commands(forward), "forward"),
+        Content::Forward(forward) => (
+            has_numbered_commands(forward) && has_few_fences(forward),
+            "forward",
+        ),
         Content::Refusal(refusal) => (refusal.first_number <= refusal.last_number, "refusal"),
         Content::Turn(turn) => (turn.lost_leader != INVALID_ID, "turn"),
     };
@@ -53,6 +60,11 @@ fn is_part_of(range: Range<u64>, snapshot: SnapshotId) -> bool {
 fn has_numbered_commands(forward: &Forward) -> bool {
     let count = forward.commands.len() as u64;
     count > 0 && forward.first_number.checked_add(count).is_some()
+}
+
+fn has_few_fences(forward: &Forward) -> bool {
+    let fences = forward.commands.iter().filter(|command| command.is_empty());
+    fences.count() <= FENCES_MAX
 }
 
 fn check_raft(message: &Message, attachment: &Attachment) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The encoding of messages, and the refusal of malformed ones.
 
 use expect_test::expect;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 use raft_rocks::SnapshotReference;
 use raft_rocks_node::Envelope;
 use raft_rocks_node::ErrorKind::InvalidInput;
@@ -12,6 +12,7 @@ use crate::harness::counters::Place;
 use crate::harness::setup::CLUSTER;
 use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{Cluster, Node, assert_refused};
+use crate::heap;
 
 const SEEDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/envelope");
 
@@ -161,6 +162,46 @@ fn parts_that_do_not_belong_together_are_refused() {
         let envelope = Envelope::from_bytes(&seed(name)).unwrap();
         assert_refused(envelope.altered(fault), InvalidInput, "transport");
     }
+}
+
+/// Regression: an envelope of 4 MB took 366 MiB before it was refused.
+#[test]
+fn message_of_empty_entries_is_refused_before_they_take_memory() {
+    let mut wire = envelope_of(append()).wire();
+    wire.message.entries = vec![Entry::default(); 100_000].into();
+    let bytes = wire.encode();
+
+    let peak_bytes = heap::peak_bytes(|| {
+        let result = Envelope::from_bytes(&bytes);
+        assert_refused(result, InvalidInput, "entries are empty");
+    });
+
+    assert!(peak_bytes < 10_000, "{peak_bytes}");
+}
+
+/// Each new leader appends an entry without data, so a log can consist of these.
+#[test]
+fn append_of_many_entries_without_data_is_accepted() {
+    let mut message = append();
+    message.entries = (3..100_000).map(|index| entry(index, 2, "")).collect();
+
+    let envelope = envelope_of(message.clone());
+
+    assert!(envelope.message() == Some(&message));
+}
+
+#[test]
+fn forward_has_a_limit_of_fences_but_not_of_commands() {
+    let forward = Envelope::from_bytes(&seed("forward")).unwrap();
+    let with_commands = |command: &[u8], count| {
+        forward.altered(|wire| {
+            wire.header.forward.as_mut().unwrap().commands = vec![command.to_vec(); count];
+        })
+    };
+
+    with_commands(b"x", 100_000).unwrap();
+    with_commands(b"", 4096).unwrap();
+    assert_refused(with_commands(b"", 4097), InvalidInput, "no node sends");
 }
 
 /// raft-rs would panic at such a snapshot.
