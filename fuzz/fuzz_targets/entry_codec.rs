@@ -7,7 +7,7 @@
 use libfuzzer_sys::fuzz_target;
 use raft_rocks::internal::record::{
     self, AppliedConfState, ENVELOPE_LEN, FirstIndex, HardState, LastIndex, MetaRecord,
-    SnapshotRecord, UncommitIndex,
+    ProgressEncoder, SnapshotRecord, UncommitIndex,
 };
 use raft_rocks::raft::eraftpb::{Entry, EntryType};
 
@@ -58,6 +58,7 @@ fn decode(place: Place, bytes: &[u8]) {
     decode_meta::<AppliedConfState>(place, bytes);
     decode_meta::<UncommitIndex>(place, bytes);
     decode_meta::<SnapshotRecord>(place, bytes);
+    decode_progress(place, bytes);
     if let Ok(format) = record::decode_format(bytes) {
         assert_eq!(
             record::decode_format(&record::encode_format(&format)),
@@ -94,6 +95,28 @@ fn decode_meta<R: MetaRecord + PartialEq>((group, _): Place, bytes: &[u8]) {
     assert!(record::decode_meta::<R>(group ^ 1, &again).is_err());
     check_flips(&again, bytes.len() * 31, |corrupt| {
         record::decode_meta::<R>(group, corrupt).is_err()
+    });
+}
+
+/// A varint has many encodings too. The index of the place is the number of the record.
+fn decode_progress((_, number): Place, bytes: &[u8]) {
+    let Ok(decoded) = record::decode_progress(number, bytes) else {
+        return;
+    };
+
+    let mut encoder = ProgressEncoder::default();
+    encoder.begin(decoded.position);
+    for (group, progress) in &decoded.items {
+        encoder.push(*group, *progress);
+    }
+    let Some(again) = encoder.finish(number) else {
+        return assert_eq!(decoded.items, []);
+    };
+
+    assert_eq!(record::decode_progress(number, again), Ok(decoded));
+    assert!(record::decode_progress(number ^ 1, again).is_err());
+    check_flips(again, bytes.len() * 31, |corrupt| {
+        record::decode_progress(number, corrupt).is_err()
     });
 }
 

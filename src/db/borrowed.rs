@@ -94,7 +94,7 @@ impl Borrowed {
         let deletes_records = joined.deletes_records;
 
         self.chain.extend(&mut batch).map_err(|e| wal.fail(e))?;
-        writer.write(batch, len, || ())?;
+        writer.write(batch, len)?;
         self.chain.advance();
 
         if deletes_records {

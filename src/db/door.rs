@@ -268,6 +268,13 @@ impl Db {
         self.own().ok_or_else(|| Error::invalid("backup", reason))
     }
 
+    /// Durably brings the keys of all states up to date, if writes leave some behind and the disk
+    /// has the space.
+    pub(crate) fn update_state_keys(&self) -> Result<()> {
+        self.own()
+            .map_or(Ok(()), |own| own.writer.update_state_keys())
+    }
+
     /// Prepares the database for its close; see [`close::flush_for_close`].
     pub(crate) fn flush_for_close(&self) -> Result<()> {
         self.own().map_or(Ok(()), close::flush_for_close)

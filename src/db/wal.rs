@@ -106,19 +106,13 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a batch to RocksDB, and passes it on to the kernel, so that it survives the end of
-    /// the process. Calls `on_readable` in between, as soon as reads can find the batch. The
-    /// statistics count `len` bytes.
+    /// the process. The statistics count `len` bytes.
     ///
     /// # Errors
     /// Whether the changes reached the disk is unknown; the handle is poisoned. The error can be
     /// corruption: RocksDB fails all writes after a compaction has met a corrupt SST file.
     #[inline]
-    pub(crate) fn write(
-        &mut self,
-        batch: WriteBatch,
-        len: u64,
-        on_readable: impl FnOnce(),
-    ) -> Result<()> {
+    pub(crate) fn write(&mut self, batch: WriteBatch, len: u64) -> Result<()> {
         // `batch` is a copy of the buffer. Do not keep the memory of an unusually large write.
         if self.buffer.capacity() > JOIN_CAPACITY_MAX {
             *self.buffer = Vec::new();
@@ -134,7 +128,6 @@ impl<'a> Writer<'a> {
         let batch = &batch;
         let written = families.rocks.write_opt(batch, &wal.write_options);
         written.map_err(|e| wal.fail_in(RocksOp::Write, e))?;
-        on_readable();
 
         // With `manual_wal_flush`, RocksDB has only buffered the batch. The store's own database
         // has this option, and a borrowed one may have it.

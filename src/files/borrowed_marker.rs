@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use super::changes::{remove_file, sync_dir};
-use super::sync_marker::slot::{MarkerRecord, Slot};
+use super::sync_marker::slot::{MarkerRecord, Slot, VERSION_MIN};
 use super::sync_marker::{self, SyncMarker};
 use crate::config::SyncMarkerPolicy;
 use crate::error::{Error, Result};
@@ -51,6 +51,7 @@ pub(crate) fn open(
         Some(newest) => newest,
         None => {
             let record = MarkerRecord {
+                version: VERSION_MIN,
                 store_id,
                 sequence: synced_writes,
                 ..MarkerRecord::of_creation()

@@ -221,6 +221,30 @@ impl SyncMarker {
         Ok(())
     }
 
+    /// Durably gives both slots the newest format version, because an older release would use any
+    /// slot of its own. This overwrites the file, and so needs no disk space.
+    ///
+    /// # Errors
+    /// As [`SyncMarker::record`].
+    pub(crate) fn upgrade(&self) -> Result<()> {
+        let shared = &*self.shared;
+        let mut state = shared.state.lock();
+        self.check()?;
+
+        // Each sync directs the next write to the other slot.
+        for _ in [Slot::First, Slot::Second] {
+            let next = MarkerRecord {
+                version: slot::VERSION,
+                counter: state.last.counter + 1,
+                ..state.last
+            };
+            shared.write(&next.encode(), state.slot)?;
+            state.last = next;
+            shared.sync(&mut state)?;
+        }
+        Ok(())
+    }
+
     /// Checks that no sync has failed. Does not wait for a running one.
     ///
     /// # Errors

@@ -12,11 +12,13 @@
 //! ```
 //!
 //! In a store's own database, the key of an entry also begins with the number of its segment,
-//! except in group 0. The segment map of such a database has one record for each extent:
+//! except in group 0. The segment map of such a database has one record for each extent, and the
+//! progress records have ascending numbers:
 //!
 //! ```text
 //! <segment: 8 bytes, big-endian>/group/<id>/raft/entry/<index>
 //! /extent/<id: 8 bytes, big-endian><first index: 8 bytes, big-endian>
+//! /progress/<number: 8 bytes, big-endian>
 //! ```
 //!
 //! A borrowed database instead has one key with the number of the store's last write:
@@ -54,6 +56,10 @@ pub const EXTENTS: Range<&[u8]> = b"/extent/"..b"/extent0";
 /// The key range of the links of the write chain: all keys with the prefix `/chain/`. It sorts
 /// before all other keys, so that no read of a group passes the tombstones of old links.
 pub(crate) const LINKS: Range<&[u8]> = b"/chain/"..b"/chain0";
+
+/// The prefix of the progress records. It sorts after the states of all groups but group 0, which
+/// has no part in these records.
+const PROGRESS: &[u8] = b"/progress/";
 
 /// The kinds of state records. A group has at most one record of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -285,6 +291,22 @@ pub fn parse_extent(key: &[u8]) -> Option<(u64, u64)> {
     Some((group, first))
 }
 
+/// Returns the key of the progress record with this number.
+#[inline]
+pub fn progress(number: u64) -> [u8; PROGRESS.len() + INDEX_LEN] {
+    let mut key = [0; PROGRESS.len() + INDEX_LEN];
+    let (prefix, tail) = key.split_at_mut(PROGRESS.len());
+    prefix.copy_from_slice(PROGRESS);
+    tail.copy_from_slice(&number.to_be_bytes());
+    key
+}
+
+/// Returns the number if the key is that of a progress record.
+pub fn parse_progress(key: &[u8]) -> Option<u64> {
+    let number = key.strip_prefix(PROGRESS)?.try_into().ok()?;
+    Some(u64::from_be_bytes(number))
+}
+
 /// Returns the exclusive upper bound of a group's entry keys: the key of index `u64::MAX`, followed
 /// by a zero byte.
 pub fn entries_end(group: u64) -> Vec<u8> {
@@ -354,8 +376,8 @@ pub enum Key<'a> {
     Metadata(u64, &'a [u8]),
 }
 
-/// Parses a key. Returns `None` for an unknown key, and also for the key of an extent or a link,
-/// and for a key that begins with a segment number.
+/// Parses a key. Returns `None` for an unknown key, and also for the key of an extent, a progress
+/// record or a link, and for a key that begins with a segment number.
 pub fn parse(key: &[u8]) -> Option<Key<'_>> {
     if key == FORMAT {
         return Some(Key::Format);
@@ -428,6 +450,9 @@ pub(crate) fn group_of(key: &[u8]) -> Option<u64> {
 pub fn display(key: &[u8]) -> String {
     if let Some((group, first)) = parse_extent(key) {
         return format!("/extent/{group}/{first}");
+    }
+    if let Some(number) = parse_progress(key) {
+        return format!("/progress/{number}");
     }
     if let Some(number) = parse_link(key) {
         return format!("/chain/{number}");

@@ -1,9 +1,10 @@
 //! Encodes and decodes the values in the database, which are versioned and checksummed records.
 //!
 //! A group has *entries*, *state records* (one per kind of [`Meta`], such as the hard state) and
-//! *metadata records* (named values of the application). The store also has one format record, and
-//! the extents of the segment map. The payload of an entry is shown below, that of a metadata
-//! record is the plain value, and all other payloads are protobuf messages.
+//! *metadata records* (named values of the application). The store also has one format record, the
+//! extents of the segment map, and *progress records*, which are lists of varints. The payload of
+//! an entry is shown below, that of a metadata record is the plain value, and all other payloads
+//! are protobuf messages.
 //!
 //! Every value starts with an envelope of eight bytes. Integers are big-endian.
 //!
@@ -33,6 +34,7 @@ mod encoded_index;
 mod entry;
 mod envelope;
 mod payloads;
+mod progress;
 
 pub use self::codec::*;
 pub(crate) use self::encoded_index::EncodedIndex;
@@ -40,13 +42,21 @@ pub use self::entry::*;
 #[cfg(any(test, feature = "tools"))]
 pub use self::envelope::*;
 pub use self::payloads::*;
+pub use self::progress::*;
+#[cfg(feature = "tools")]
+pub use super::progress::Progress;
 #[cfg(doc)]
 use crate::format::keys::Meta;
 
-/// The format version of a whole store ([Storage format]). An open refuses any other version.
+/// The format version of a store with its own database ([Storage format]). An open refuses any
+/// higher version.
 ///
 /// [Storage format]: crate::docs::format
-pub const STORE_VERSION: u32 = 7;
+pub const STORE_VERSION: u32 = 8;
+
+/// The lowest format version that opens. It lacks only progress records, so it is also the version
+/// of a store in a borrowed database.
+pub const STORE_VERSION_MIN: u32 = 7;
 
 #[cfg(test)]
 mod tests;

@@ -22,8 +22,8 @@
 //!    commit.
 //! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of
 //!    a group commit, corrects the segment number in the keys of entries that were encoded for an
-//!    earlier segment, inserts the changes of the segment map, and shortens deleted ranges that
-//!    overlap earlier ones.
+//!    earlier segment, inserts the changes of the segment map, shortens deleted ranges that
+//!    overlap earlier ones, and adds the record of the groups' progress.
 
 use std::ops::Range;
 
@@ -32,6 +32,7 @@ use smallvec::SmallVec;
 
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
+use crate::format::progress::Progress;
 use crate::format::row_notes::RowRun;
 
 /// The length of a batch's header (sequence number and count of records), in bytes.
@@ -116,13 +117,13 @@ impl PutKey {
     }
 }
 
-/// A put or deletion of a state record whose kind is in [`Meta::STATES`].
-#[derive(Clone, Debug)]
-pub(crate) struct StateChange {
-    pub group: u64,
-    pub meta: Meta,
-    /// The position of the new record in the batch; `None` for a deletion.
-    pub place: Option<Range<usize>>,
+/// A change of the states of a group. `R` is a record, or its position in the batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StateChange<R = Range<usize>> {
+    /// The batch puts a record whose kind is in [`Meta::STATES`], or deletes it if this is `None`.
+    Set(Meta, Option<R>),
+    /// The batch has no record of this change. The writer stores it.
+    Advance(Progress),
 }
 
 /// A change of consecutive entries of a group. The writer updates the segment map accordingly.
@@ -166,7 +167,7 @@ type EntryChanges = SmallVec<[EntryChange; 1]>;
 
 /// Three changes need no allocation: most writes change only the last index, the hard state and the
 /// uncommit index.
-type StateChanges = SmallVec<[StateChange; 3]>;
+type StateChanges = SmallVec<[(u64, StateChange); 3]>;
 
 /// A builder of the encoded changes of one atomic write.
 ///
@@ -242,11 +243,10 @@ impl BatchEncoder {
         self.bytes.len() - value.len()..self.bytes.len()
     }
 
-    /// Notes that the record just added changes a state, so that [`EncodedBatch::states`] returns
-    /// the change.
+    /// Notes a change of a group's states, so that [`EncodedBatch::states`] returns it.
     #[inline]
-    pub(crate) fn list_state(&mut self, change: StateChange) {
-        self.states.push(change);
+    pub(crate) fn list_state(&mut self, group: u64, change: StateChange) {
+        self.states.push((group, change));
     }
 
     /// Returns the position of the next record.
@@ -290,7 +290,7 @@ impl BatchEncoder {
     /// occur more than once.
     #[cfg(any(test, feature = "tools"))]
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
-        let states = self.states.iter().map(|change| change.group);
+        let states = self.states.iter().map(|(group, _)| *group);
         states.chain(self.entries.iter().map(|change| change.group))
     }
 
@@ -385,12 +385,15 @@ impl EncodedBatch {
         &self.bytes
     }
 
-    /// Returns the changed states in order: group, kind and the new record, or `None` for a
-    /// deletion.
-    pub(crate) fn states(&self) -> impl Iterator<Item = (u64, Meta, Option<&[u8]>)> {
-        self.states.iter().map(|change| {
-            let record = change.place.clone().and_then(|place| self.bytes.get(place));
-            (change.group, change.meta, record)
+    /// Returns the changes of the states in order, each with its group.
+    #[inline]
+    pub(crate) fn states(&self) -> impl Iterator<Item = (u64, StateChange<&[u8]>)> {
+        self.states.iter().map(|(group, change)| match change {
+            StateChange::Set(meta, place) => {
+                let record = place.clone().and_then(|place| self.bytes.get(place));
+                (*group, StateChange::Set(*meta, record))
+            }
+            StateChange::Advance(progress) => (*group, StateChange::Advance(*progress)),
         })
     }
 
@@ -483,6 +486,18 @@ impl<'a> BatchJoiner<'a> {
         self.bytes
     }
 
+    /// Like [`make_mut`](Self::make_mut), with capacity for `len` more bytes. The buffer grows by a
+    /// quarter at a time, so that a few more bytes do not double that of a large write.
+    #[inline]
+    fn make_mut_for(&mut self, len: usize) -> &mut Vec<u8> {
+        let added_len = self.uncopied.map_or(0, <[u8]>::len) + len;
+        if added_len > self.bytes.capacity() - self.bytes.len() {
+            let spare_len = (self.bytes.len() + added_len) / 4;
+            self.bytes.reserve_exact(added_len + spare_len);
+        }
+        self.make_mut()
+    }
+
     /// Adds the bytes of the source batch from the cursor up to position `end`.
     #[inline]
     fn advance(&mut self, cursor: &mut BatchCursor<'a>, end: usize) {
@@ -562,14 +577,20 @@ impl<'a> BatchJoiner<'a> {
         }
     }
 
+    /// Adds a put of a value that is shorter than 4 GiB.
+    #[inline]
+    pub(crate) fn put(&mut self, key: &PutKey, value: &[u8]) {
+        self.count += 1;
+        let buffer = self.make_mut_for(key.put_len(value.len()));
+        buffer.extend_from_slice(&key.0);
+        put_varint(buffer, value.len());
+        buffer.extend_from_slice(value);
+    }
+
     /// Adds data that reaches only the WAL. It takes no sequence number, and a recovery skips it.
     pub(crate) fn append_log_data(&mut self, data: &[u8]) {
-        // Allocate once, so that a few more bytes do not double the buffer of a large write.
-        let uncopied_len = self.uncopied.map_or(0, <[u8]>::len);
         let record_len = 1 + prost::length_delimiter_len(data.len()) + data.len();
-        self.bytes.reserve_exact(uncopied_len + record_len);
-
-        let buffer = self.make_mut();
+        let buffer = self.make_mut_for(record_len);
         buffer.push(LOG_DATA_TAG);
         put_varint(buffer, data.len());
         buffer.extend_from_slice(data);
@@ -723,10 +744,10 @@ mod tests {
         let mut changes = BatchEncoder::default();
         for (group, value) in all {
             let place = value.map(|value| put(&mut changes, b"key", value));
-            changes.list_state(StateChange { group, meta, place });
+            changes.list_state(group, StateChange::Set(meta, place));
         }
 
-        let expected = all.map(|(group, value)| (group, meta, value));
+        let expected = all.map(|(group, value)| (group, StateChange::Set(meta, value)));
         assert!(changes.finish().states().eq(expected));
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::groups::Groups;
-use super::{CloseEvent, Group, RaftStore, StoreInner};
+use super::{CloseEvent, Group, LastWrite, RaftStore, StoreInner};
 use crate::commit::GroupCommit;
 use crate::config::StoreOptions;
 use crate::db::Db;
@@ -52,6 +52,7 @@ impl RaftStore {
             _watchdog: Watchdog::start(Arc::clone(&db))?,
             scrubber,
             fetcher: Mutex::new(None),
+            last_write: LastWrite(Some(Arc::clone(&db))),
             reclaimer: Reclaimer::start(Arc::clone(&db))?,
             _close_event: CloseEvent {
                 database: db.path().to_owned(),

@@ -204,15 +204,15 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 
 /// The stored fixtures must open with all their data.
 ///
-/// RocksDB 11.8 has written `format-7`. RocksDB 10.4.2 has written `rocksdb-10.4`, except for its
-/// sync marker and the last record of its WAL, which raises the format version.
+/// RocksDB 11.8 has written `format-7` and `format-8`. RocksDB 10.4.2 has written `rocksdb-10.4`,
+/// except for its sync marker and the last record of its WAL, which raises the format version.
 #[test]
 fn fixtures_open_with_their_contents() {
     if let Some(dir) = std::env::var_os("RAFT_ROCKS_WRITE_FIXTURE") {
         return write(Path::new(&dir));
     }
 
-    for name in ["format-7", "rocksdb-10.4"] {
+    for name in ["format-7", "format-8", "rocksdb-10.4"] {
         let dir = tempfile::tempdir().unwrap();
         copy_store(&fixture(name), dir.path());
 

@@ -63,14 +63,15 @@ fn destruction_deletes_the_records_of_both_families() {
 
     // The store has the groups 1 and 2. Its four families hold, in this order:
     // - the format record and the snapshot;
-    // - five state records per group, and one that locates the entries of group 1;
+    // - five state records per group, one that locates the entries of group 1, and one with the
+    //   progress of that group;
     // - nothing, because this family is for the entries of group 0;
     // - the three entries of group 1.
     let key_counts: Vec<_> = FAMILIES
         .iter()
         .map(|family| keys_in(&store, family).len())
         .collect();
-    assert_eq!(key_counts, [2, 11, 0, 3]);
+    assert_eq!(key_counts, [2, 12, 0, 3]);
 
     store.destroy_group(1).unwrap();
 

@@ -50,6 +50,7 @@ mod owned_families;
 mod pinned_groups;
 mod plain_loops;
 mod poison;
+mod progress;
 mod quick_open;
 mod raw_keys;
 #[cfg(target_os = "linux")]

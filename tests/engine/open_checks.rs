@@ -335,8 +335,8 @@ fn open_refuses_a_newer_format_record() {
         matches!(
             error,
             Error(Reason::UnsupportedFormat {
-                found: 8,
-                supported: 7
+                found: 9,
+                supported: 8
             })
         ),
         "{error}"

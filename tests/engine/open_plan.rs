@@ -67,7 +67,7 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
         |dir| fs::remove_file(sync_marker_file(dir)).unwrap(),
         |dir| change(&sync_marker_file(dir), |bytes| bytes.fill(0)),
         // A newer format: byte 7 of each of the marker's two slots is the format version.
-        |dir| change(&sync_marker_file(dir), |of| (of[7], of[4096 + 7]) = (8, 8)),
+        |dir| change(&sync_marker_file(dir), |of| (of[7], of[4096 + 7]) = (9, 9)),
         // The WAL loses synced writes.
         |dir| change(&newest_wal(dir), |bytes| bytes.truncate(50)),
         // A wrong length in the first record header of the WAL.
@@ -301,8 +301,8 @@ fn store_opens_after_a_tool_of_an_older_rocksdb() {
     assert_eq!(store.group(1).unwrap().log_range(), 1..9);
 }
 
-/// The formats before and after the one that this version reads.
-const UNKNOWN_FORMATS: [u32; 2] = [record::STORE_VERSION - 1, record::STORE_VERSION + 1];
+/// The formats before and after those that this version reads.
+const UNKNOWN_FORMATS: [u32; 2] = [record::STORE_VERSION_MIN - 1, record::STORE_VERSION + 1];
 
 fn format_record(version: u32, owns_database: bool) -> Vec<u8> {
     record::encode_format(&record::StoreFormat {

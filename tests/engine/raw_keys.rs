@@ -120,15 +120,15 @@ fn keys_hold_the_state_in_a_borrowed_database() {
     }
 }
 
-/// An append that raises the commit index writes 68 more bytes in group 0, and 98 more in other
-/// groups, whose keys are longer. `docs/store/format.md` cites these figures.
+/// An append that raises the commit index writes 68 more bytes in group 0. In other groups, the
+/// progress record has that index anyway.
 #[test]
-fn new_commit_index_costs_two_records_in_the_wal() {
+fn new_commit_index_costs_two_records_only_in_group_zero() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     let wal = wal_files(dir.path()).pop().unwrap();
 
-    for (group, cost) in [(0, 68), (1, 98)] {
+    for (group, cost) in [(0, 68), (1, 0)] {
         let log = store.group(group).unwrap();
         // Measures the WAL bytes of three appends. The first also creates the group, the second
         // keeps the commit index, and the third raises it.

@@ -356,6 +356,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     for (count, storage) in groups.iter().cycle().take(2000).enumerate() {
         let index = storage.log_range().end;
         let earlier = store.raw_database().latest_sequence_number();
+        let earlier_syncs = store.stats().wal_syncs;
         // Most writes are small; some exceed the memtable.
         let len = if count % 49 == 48 { 200_000 } else { 600 };
         let entries = [entry(index, 1, vec![7; len])];
@@ -369,7 +370,16 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         if log != newest {
             newest = log;
             switches += 1;
-            assert_eq!(synced_sequence(dir.path()), earlier, "write {count}");
+
+            // The unpacking of the progress records comes between the earlier writes and this one.
+            // RocksDB may start the new WAL with it, so it needs a sync before and one after it.
+            let synced = synced_sequence(dir.path());
+            let syncs = store.stats().wal_syncs - earlier_syncs;
+            let latest = store.raw_database().latest_sequence_number();
+            let first = first_sequence(dir.path(), recycle_wal).unwrap();
+            assert!((earlier..latest).contains(&synced), "write {count}");
+            assert!(first <= synced + 1, "write {count}");
+            assert!(synced == earlier || syncs == 2, "write {count}");
         }
     }
 

@@ -15,6 +15,7 @@
 mod child;
 mod recovery;
 mod run;
+mod upgrade;
 mod vote;
 mod votes;
 

@@ -297,7 +297,7 @@ fn commands_find_logs_on_another_device() {
 /// The store lacks its sync marker, which `repair --accept-loss` would create in a known format.
 #[test]
 fn store_of_an_unknown_format_is_neither_repaired_nor_taken_for_corrupt() {
-    for version in [record::STORE_VERSION - 1, record::STORE_VERSION + 1] {
+    for version in [record::STORE_VERSION_MIN - 1, record::STORE_VERSION + 1] {
         let places = Places::new();
         make_store(&places.store);
         tamper(&places.store, |db| corruption::set_format(db, version));

@@ -61,6 +61,10 @@ impl Layout for OneFamily {
         self.raw.put_key(&keys::meta_buf(group, meta))
     }
 
+    fn packs_progress(&self, _group: u64) -> bool {
+        false
+    }
+
     fn delete_entries(
         &self,
         changes: &mut BatchEncoder,

@@ -203,9 +203,14 @@ impl Db {
         place: Range<usize>,
     ) {
         if meta != Meta::Snapshot {
-            let place = Some(place);
-            changes.list_state(StateChange { group, meta, place });
+            changes.list_state(group, StateChange::Set(meta, Some(place)));
         }
+    }
+
+    /// Returns whether a write may list a [`StateChange::Advance`] of this group, instead of
+    /// putting the states that change by it.
+    pub(crate) fn packs_progress(&self, group: u64) -> bool {
+        self.layout().packs_progress(group)
     }
 
     /// Returns the encoded key for puts of a group's entries. The caller sets the index for each

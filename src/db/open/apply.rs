@@ -404,8 +404,8 @@ fn families_to_open(plan: &Plan, options: &StoreOptions) -> Vec<String> {
 }
 
 /// Changes the files of the store in `dir` as planned, lets RocksDB recover, and compares the
-/// result with the plan. Then completes the creation of a new store, and records the recovered
-/// writes in the sync marker.
+/// result with the plan. Then completes the creation of a new store, records the recovered writes
+/// in the sync marker, and upgrades an older format.
 fn recover_database(
     dir: &Path,
     wal_dir: &Path,
@@ -453,6 +453,7 @@ fn recover_database(
     // Callers may act on all recovered writes, even on those that were never acknowledged, so
     // the marker must cover them. The recovery has made them durable in SST files.
     marker.record(plan.sequence)?;
+    format_record::upgrade(&rocks, &marker)?;
 
     Ok(Recovered {
         rocks,

@@ -63,24 +63,19 @@ impl Flusher {
         }
     }
 
-    /// Prepares the next write of `writer`, which has `bytes`. Switches the WAL if the write would
-    /// fill the memtables, and syncs the earlier writes if RocksDB may start a new WAL by itself.
+    /// Syncs the earlier writes if an awaited flush may start a new WAL before the next write.
     #[inline]
-    pub(crate) fn prepare_write(&self, writer: &Writer<'_>, bytes: u64) -> Result<Option<Switch>> {
-        let mut switch = None;
-        if self.counts.is_due(bytes) {
-            switch = self.switch_full_wal(writer)?;
-        }
-
+    pub(crate) fn prepare_write(&self, _: &Writer<'_>) -> Result<()> {
         if self.awaited.may_precede_next_write() {
             self.sync_if_needed()?;
         }
-        Ok(switch)
+        Ok(())
     }
 
     /// Syncs, and switches the WAL unless the last switch was partial and little was written since.
+    /// This must precede each write for which a switch [is due](WalSwitch::is_due).
     #[cold]
-    fn switch_full_wal(&self, _: &Writer<'_>) -> Result<Option<Switch>> {
+    pub(crate) fn switch_full_wal(&self, _: &Writer<'_>) -> Result<Option<Switch>> {
         self.prepare_switch()?;
 
         // After a partial switch, every write comes here for the sync above. Do not flush tiny
@@ -166,10 +161,12 @@ impl Flusher {
     }
 
     /// Adds a batch to the count that triggers the next switch, and to the memory budget.
+    /// `later_bytes` is the size of the records that the batch makes necessary before that switch.
     #[inline]
-    pub(crate) fn count_write(&self, batch: &WriteBatch, range_deletions: u32) {
+    pub(crate) fn count_write(&self, batch: &WriteBatch, range_deletions: u32, later_bytes: u64) {
         let measure_memtables = || self.families.memtable_bytes();
-        self.counts.add(batch, range_deletions, measure_memtables);
+        self.counts
+            .add(batch, range_deletions, later_bytes, measure_memtables);
     }
 
     pub(crate) fn sync_if_needed(&self) -> Result<()> {

@@ -16,7 +16,7 @@ pub(crate) mod load;
 mod lost_ssts;
 pub(crate) mod map;
 pub(crate) mod read;
-mod states;
+pub(crate) mod states;
 
 use std::ops::Range;
 use std::sync::Arc;

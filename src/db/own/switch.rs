@@ -90,7 +90,7 @@ impl WalSwitch {
         self.bytes_at_partial_flush.store(bytes, Ordering::Relaxed);
     }
 
-    /// Counts the bytes that a batch adds to the memtables.
+    /// Counts the bytes that a batch adds to the memtables, and the `later_bytes` that it entails.
     ///
     /// The count is only an upper bound, but a memory budget needs the real size. Each time the
     /// count passes another eighth of the limit, this method therefore calls `measure_memtables`,
@@ -99,13 +99,14 @@ impl WalSwitch {
         &self,
         batch: &WriteBatch,
         range_deletions: u32,
+        later_bytes: u64,
         measure_memtables: impl FnOnce() -> u64,
     ) {
         let record_bytes =
             (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
         // Weigh range deletions so that `RANGE_DELETIONS_MAX` of them cause a switch.
         let range_deletion_weight = self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
-        let bytes = record_bytes + u64::from(range_deletions) * range_deletion_weight;
+        let bytes = record_bytes + later_bytes + u64::from(range_deletions) * range_deletion_weight;
         let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
 
         let Some(memory) = &self.memory else { return };

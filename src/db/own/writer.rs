@@ -9,13 +9,16 @@ use rocksdb::WriteBatch;
 use super::deleted_ranges::DeletedRanges;
 use super::flush::{Flusher, Switch};
 use super::segments::Segments;
+use super::segments::states::Unpack;
 use super::wal_files::WalFiles;
 use crate::config::StoreOptions;
 use crate::db::flushes::Flushes;
 use crate::db::parts::Parts;
 use crate::db::signals::mailbox::Mailbox;
+use crate::db::space::rule::METADATA_BYTES;
 use crate::db::wal::{Wal, Writer};
 use crate::error::Result;
+use crate::files::free_space::free_bytes;
 use crate::format::row_notes::RowRun;
 use crate::format::write_batch::HEADER_LEN;
 use crate::format::write_batch::{BatchCursor, BatchJoiner, EncodedBatch};
@@ -67,14 +70,67 @@ impl SegmentWriter {
             .iter()
             .map(|batch| batch.borrow().bytes().len() as u64)
             .sum();
-        if let Some(switch) = self.flusher.prepare_write(writer, bytes)? {
-            self.after_switch(&switch);
+        if self.flusher.counts.is_due(bytes) {
+            self.unpack_progress(writer)?;
+            if let Some(switch) = self.flusher.switch_full_wal(writer)? {
+                self.after_switch(&switch);
+            }
         }
 
-        // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
-        // it again, because a poisoned store still serves reads.
-        self.join_and_write(writer, batches)
-            .inspect_err(|_| self.segments.reload_map())
+        self.flusher.prepare_write(writer)?;
+        self.write_or_reload(writer, batches, Unpack::IfOutdated)
+    }
+
+    /// Replaces the progress records by the states that they stand for, without a sync of that
+    /// write. A flush then leaves the records out. Returns whether it has written anything.
+    ///
+    /// The records stay if the disk may lack the space, because a failed write poisons the store.
+    #[cold]
+    fn unpack_progress(&self, writer: &mut Writer<'_>) -> Result<bool> {
+        let Some(bytes) = self.segments.states.loaded.lock().unpacked_bytes() else {
+            return Ok(false);
+        };
+        // The bytes count twice, for the WAL and for the flush.
+        let dirs = [&*self.files.dir, self.segments.families.path()];
+        if dirs
+            .map(free_bytes)
+            .iter()
+            .any(|free| *free < 2 * bytes + METADATA_BYTES)
+        {
+            return Ok(false);
+        }
+
+        // The memtables may be so full that this write makes RocksDB start a new WAL.
+        self.flusher.sync_if_needed()?;
+        let no_batches: &[EncodedBatch] = &[];
+        self.write_or_reload(writer, no_batches, Unpack::Now)?;
+        Ok(true)
+    }
+
+    /// Durably brings the keys of all states up to date, unless the disk lacks the space.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write).
+    pub(crate) fn update_state_keys(&self) -> Result<()> {
+        let mut writer = self.wal.lock();
+        let _timed = writer.begin()?;
+        if self.unpack_progress(&mut writer)? {
+            self.wal.sync()?;
+        }
+        Ok(())
+    }
+
+    /// The map and the states change before RocksDB gets the write, so they may be wrong after a
+    /// failure. This loads them again, because a poisoned store still serves reads.
+    #[inline]
+    fn write_or_reload(
+        &self,
+        writer: &mut Writer<'_>,
+        batches: &[impl Borrow<EncodedBatch>],
+        unpack: Unpack,
+    ) -> Result<()> {
+        self.join_and_write(writer, batches, unpack)
+            .inspect_err(|_| self.segments.reload())
     }
 
     #[inline]
@@ -82,12 +138,19 @@ impl SegmentWriter {
         &self,
         writer: &mut Writer<'_>,
         batches: &[impl Borrow<EncodedBatch>],
+        unpack: Unpack,
     ) -> Result<()> {
         let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         let switches = self.flushes.switches();
 
         let mut joined = writer.joiner();
         self.join(batches.clone(), switches, &mut joined)
+            .map_err(|e| self.wal.fail(e))?;
+        let Segments {
+            states, families, ..
+        } = &*self.segments;
+        let later_bytes = states
+            .update(families, batches, unpack, &mut joined)
             .map_err(|e| self.wal.fail(e))?;
         if joined.bytes().len() == HEADER_LEN {
             return Ok(());
@@ -105,8 +168,9 @@ impl SegmentWriter {
             ..
         } = joined;
 
-        self.flusher.count_write(&batch, range_deletions);
-        writer.write(batch, len, || self.segments.states.update(batches))?;
+        self.flusher
+            .count_write(&batch, range_deletions, later_bytes);
+        writer.write(batch, len)?;
         self.files.length.lock().add(switches, len);
 
         // Tell the reclaimer that there may be disk space to free.
@@ -166,7 +230,9 @@ impl SegmentWriter {
         self.flushes.wait_for_flush();
         self.flusher.sync_if_needed()?;
 
-        let writer = self.wal.lock();
+        let mut writer = self.wal.lock();
+        self.wal.check_poison()?;
+        self.unpack_progress(&mut writer)?;
         self.after_switch(&self.flusher.switch(&writer)?);
         drop(writer);
 

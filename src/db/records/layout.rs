@@ -21,6 +21,9 @@ pub(crate) trait Layout: Send + Sync {
     /// Returns the encoded key for a put of a state.
     fn state_key(&self, group: u64, meta: Meta) -> PutKey;
 
+    /// Returns whether the writer stores the progress of this group, for which a batch has no puts.
+    fn packs_progress(&self, group: u64) -> bool;
+
     /// Adds the deletion of entries to `changes`. A layout that writes the tombstones at once uses
     /// a range tombstone for more than `one_by_one_max` entries.
     fn delete_entries(

@@ -5,14 +5,19 @@ use rocksdb::DB;
 use super::options::database_error;
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::files::random::random_id;
-use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord};
+use crate::files::sync_marker::SyncMarker;
+use crate::files::sync_marker::slot::{self, DatabaseId, MarkerRecord};
 use crate::format::keys;
-use crate::format::record::{self, STORE_VERSION, StoreFormat};
+use crate::format::record::{self, STORE_VERSION, STORE_VERSION_MIN, StoreFormat};
 
 /// Returns the encoded record of a new store, with a random id.
 pub(crate) fn generate(owns_database: bool) -> Result<Vec<u8>> {
     Ok(record::encode_format(&StoreFormat {
-        version: STORE_VERSION,
+        version: if owns_database {
+            STORE_VERSION
+        } else {
+            STORE_VERSION_MIN
+        },
         store_id: random_id()?.to_vec(),
         owns_database,
     }))
@@ -27,7 +32,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
         .map_err(|corruption| corruption.at(CorruptionKind::FormatRecord, "/format"))?;
 
     match format.version {
-        STORE_VERSION => Ok(format),
+        STORE_VERSION_MIN..=STORE_VERSION => Ok(format),
         found => Err(Error(Reason::UnsupportedFormat {
             found,
             supported: STORE_VERSION,
@@ -35,13 +40,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     }
 }
 
+/// Like [`decode`], for a record whose absence is corruption.
+fn decode_present(record: Option<Vec<u8>>) -> Result<StoreFormat> {
+    decode(&record.ok_or_else(|| corrupt("a format record", "none"))?)
+}
+
 /// Returns the store id in an encoded format record. A missing record is corruption.
 pub(crate) fn store_id(record: Option<Vec<u8>>) -> Result<[u8; 16]> {
-    let Some(record) = record else {
-        return Err(corrupt("a format record", "none"));
-    };
-
-    let id = decode(&record)?.store_id;
+    let id = decode_present(record)?.store_id;
     let wrong_length =
         |id: Vec<u8>| corrupt("a store id of 16 bytes", format!("{} bytes", id.len()));
     id.try_into().map_err(wrong_length)
@@ -49,15 +55,42 @@ pub(crate) fn store_id(record: Option<Vec<u8>>) -> Result<[u8; 16]> {
 
 /// Returns the store id in a store's own database.
 pub(crate) fn read(rocks: &DB) -> Result<[u8; 16]> {
+    store_id(read_encoded(rocks)?)
+}
+
+fn read_encoded(rocks: &DB) -> Result<Option<Vec<u8>>> {
     let failed = database_error(RocksOp::Read, rocks.path());
-    store_id(rocks.get(keys::FORMAT).map_err(failed)?)
+    rocks.get(keys::FORMAT).map_err(failed)
 }
 
 /// Gives a store's own database a new store id, durably. No other thread may write meanwhile.
 pub(crate) fn write_new(rocks: &DB) -> Result<()> {
     let owns_database = true;
-    let record = generate(owns_database)?;
+    write(rocks, generate(owns_database)?)
+}
 
+/// Durably raises the format version of a store's own database to [`STORE_VERSION`]. The marker
+/// comes first, because an older release reads it before it changes any file. If a crash interrupts
+/// this, the next open repeats it. No other thread may write meanwhile.
+pub(crate) fn upgrade(rocks: &DB, marker: &SyncMarker) -> Result<()> {
+    let format = decode_present(read_encoded(rocks)?)?;
+    if format.version == STORE_VERSION && marker.last().version == slot::VERSION {
+        return Ok(());
+    }
+
+    marker.upgrade()?;
+    let upgraded = StoreFormat {
+        version: STORE_VERSION,
+        ..format
+    };
+    write(rocks, record::encode_format(&upgraded))?;
+
+    let path = rocks.path().display();
+    log::info!("upgraded {path} to format {STORE_VERSION}, which earlier releases refuse");
+    marker.record(rocks.latest_sequence_number())
+}
+
+fn write(rocks: &DB, record: Vec<u8>) -> Result<()> {
     let failed = |op| database_error(op, rocks.path());
     rocks
         .put(keys::FORMAT, record)
@@ -72,6 +105,7 @@ pub(crate) fn write_new(rocks: &DB) -> Result<()> {
 pub(crate) fn marker_of(rocks: &DB) -> Result<MarkerRecord> {
     let failed = Error::rocks(RocksOp::Read);
     Ok(MarkerRecord {
+        version: slot::VERSION,
         store_id: read(rocks)?,
         database_id: DatabaseId::new(&rocks.get_db_identity().map_err(failed)?),
         counter: 1,

@@ -10,12 +10,13 @@
 
 use byteorder::{BigEndian, ByteOrder};
 
-use crate::format::record::STORE_VERSION;
+use crate::format::record::{STORE_VERSION, STORE_VERSION_MIN};
 use crate::format::sync_note::NoteKey;
 
 const MAGIC: [u8; 7] = *b"RRSYNC\0";
 pub(crate) const VERSION_OFFSET: usize = MAGIC.len();
-const VERSION: u8 = STORE_VERSION as u8;
+pub(crate) const VERSION: u8 = STORE_VERSION as u8;
+pub(crate) const VERSION_MIN: u8 = STORE_VERSION_MIN as u8;
 /// The length of the part of a record that its checksum covers.
 const CHECKED_LEN: usize = 76;
 /// The length of a record; zeros fill the rest of its slot.
@@ -63,6 +64,8 @@ impl DatabaseId {
 /// The content of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MarkerRecord {
+    /// The format version of the store.
+    pub version: u8,
     /// The id of the store.
     pub store_id: [u8; 16],
     /// The id of the database. Like `store_id`, it is all zeros while the store
@@ -79,6 +82,7 @@ impl MarkerRecord {
     /// Returns the record that a new store writes before it creates its database.
     pub(crate) fn of_creation() -> MarkerRecord {
         MarkerRecord {
+            version: VERSION,
             store_id: [0; 16],
             database_id: DatabaseId::new(b""),
             counter: 1,
@@ -113,7 +117,7 @@ impl MarkerRecord {
     pub(crate) fn encode(&self) -> [u8; RECORD_LEN] {
         let mut out = [0; RECORD_LEN];
         out[..VERSION_OFFSET].copy_from_slice(&MAGIC);
-        out[VERSION_OFFSET] = VERSION;
+        out[VERSION_OFFSET] = self.version;
         out[8..24].copy_from_slice(&self.store_id);
         out[24..60].copy_from_slice(&self.database_id.0);
         BigEndian::write_u64_into(&[self.counter, self.sequence], &mut out[60..CHECKED_LEN]);
@@ -124,7 +128,7 @@ impl MarkerRecord {
     }
 
     /// Decodes the record at the start of `slot`. Returns `None` if it is truncated, corrupt or of
-    /// another format version.
+    /// an unknown format version.
     fn decode(slot: &[u8]) -> Option<MarkerRecord> {
         let (body, rest) = slot.split_at_checked(CHECKED_LEN)?;
         let crc = BigEndian::read_u32(rest.get(..4)?);
@@ -132,12 +136,17 @@ impl MarkerRecord {
             return None;
         }
 
-        let rest = body.strip_prefix(&MAGIC)?.strip_prefix(&[VERSION])?;
+        let (&version, rest) = body.strip_prefix(&MAGIC)?.split_first()?;
+        if !(VERSION_MIN..=VERSION).contains(&version) {
+            return None;
+        }
+
         let (store_id, rest) = rest.split_first_chunk()?;
         let (database_id, numbers) = rest.split_first_chunk()?;
         let (counter, sequence) = numbers.split_at_checked(8)?;
 
         Some(MarkerRecord {
+            version,
             store_id: *store_id,
             database_id: DatabaseId(*database_id),
             counter: BigEndian::read_u64(counter),
@@ -234,13 +243,14 @@ mod tests {
     #[test]
     fn encode_returns_documented_bytes() {
         let record = MarkerRecord {
+            version: VERSION,
             counter: 2,
             sequence: 300,
             store_id: [0x11; 16],
             database_id: DatabaseId([0x22; 36]),
         };
 
-        let mut expected = b"RRSYNC\0\x07".to_vec();
+        let mut expected = b"RRSYNC\0\x08".to_vec();
         expected.extend([0x11; 16]);
         expected.extend([0x22; 36]);
 

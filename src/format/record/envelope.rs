@@ -20,13 +20,14 @@ pub(super) const CRC_OFFSET: usize = 4;
 
 /// Takes the place of the index in the checksum of a record whose key has no index (invariant 1).
 pub(super) const NO_INDEX: u64 = 0;
-/// Takes the place of the group id in the checksum of the format record.
+/// Takes the place of the group id in the checksum of a record that belongs to no single group.
 pub(super) const NO_GROUP: u64 = 0;
 
 // The kinds 0x01 to 0x06 are state records: see `kind_of`.
 pub(super) const KIND_FORMAT: u8 = 0x07;
 pub(super) const KIND_METADATA: u8 = 0x08;
 pub(super) const KIND_EXTENT: u8 = 0x09;
+pub(super) const KIND_PROGRESS: u8 = 0x0a;
 /// The kind of a normal entry. The other types of entries add their `entry_type_code`.
 pub(super) const KIND_ENTRY: u8 = 0x10;
 

@@ -250,3 +250,31 @@ fn last_index_on_the_stack_equals_that_of_prost() {
         }
     }
 }
+
+/// The record 5 follows two others. In it, group 7 has the last index 300 and the commit index 298.
+#[test]
+fn progress_record_has_the_documented_bytes() {
+    let progress = crate::format::progress::Progress {
+        last_index: 300,
+        commit: 298,
+    };
+    let mut encoder = ProgressEncoder::default();
+    encoder.begin(2);
+    assert_eq!(encoder.finish(5), None);
+    encoder.push(7, progress);
+
+    let prefix = [1, 0x0a, 0, 0];
+    let payload = [2, 7, 0xac, 0x02, 2];
+    let covered = [&prefix[..], &[0; 8], &5_u64.to_be_bytes(), &payload].concat();
+    let expected = [
+        &prefix[..],
+        &crc32c::crc32c(&covered).to_be_bytes(),
+        &payload,
+    ]
+    .concat();
+    assert_eq!(encoder.finish(5), Some(&expected[..]));
+
+    let decoded = decode_progress(5, &expected).unwrap();
+    assert_eq!((decoded.position, decoded.items), (2, vec![(7, progress)]));
+    assert!(decode_progress(4, &expected).is_err());
+}

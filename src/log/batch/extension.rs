@@ -24,8 +24,9 @@ use crate::db::Db;
 use crate::error::Result;
 use crate::format::keys::Meta;
 use crate::format::limits::check_len;
+use crate::format::progress::Progress;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
-use crate::format::write_batch::{EntryOp, PutKey};
+use crate::format::write_batch::{EntryOp, PutKey, StateChange};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 
@@ -33,6 +34,11 @@ use crate::log::group_state::GroupState;
 pub(crate) struct ExtensionKeys {
     pub(super) group: u64,
     entry: PutKey,
+    /// `None` if the writer stores the group's progress.
+    states: Option<Box<StateKeys>>,
+}
+
+struct StateKeys {
     last_index: PutKey,
     hard_state: PutKey,
     uncommit_index: PutKey,
@@ -40,12 +46,15 @@ pub(crate) struct ExtensionKeys {
 
 impl ExtensionKeys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
-        ExtensionKeys {
-            group,
-            entry: db.entry_key(group),
+        let state_keys = || StateKeys {
             last_index: db.meta_key(group, Meta::LastIndex),
             hard_state: db.meta_key(group, Meta::HardState),
             uncommit_index: db.meta_key(group, Meta::UncommitIndex),
+        };
+        ExtensionKeys {
+            group,
+            entry: db.entry_key(group),
+            states: (!db.packs_progress(group)).then(|| Box::new(state_keys())),
         }
     }
 }
@@ -59,10 +68,38 @@ pub(crate) struct LogEnd {
     hard_state: Option<HardState>,
 }
 
-/// The two encoded records that an extension writes only if it raises the commit index.
-struct CommitRecords {
-    hard_state: EncodedIndex,
-    uncommit_index: EncodedIndex,
+/// The state records that an extension puts, with their keys.
+struct StatePuts<'k> {
+    keys: &'k StateKeys,
+    last_index: EncodedIndex,
+    /// The hard state and the uncommit index, if the write raises the commit index.
+    commit: Option<[EncodedIndex; 2]>,
+}
+
+impl<'k> StatePuts<'k> {
+    #[inline(always)]
+    fn new(group: u64, keys: &'k StateKeys, end: &LogEnd) -> Self {
+        let commit_records = |state: &HardState| {
+            let uncommit_index = EncodedIndex::uncommit(group, state.commit + 1);
+            [EncodedIndex::hard_state(group, state), uncommit_index]
+        };
+        StatePuts {
+            keys,
+            last_index: EncodedIndex::last(group, &end.last),
+            commit: end.hard_state.as_ref().map(commit_records),
+        }
+    }
+
+    /// Visits the puts in the same order as the general path makes them.
+    #[inline(always)]
+    fn for_each(&self, mut visit: impl FnMut(Meta, &PutKey, &[u8])) {
+        let keys = self.keys;
+        visit(Meta::LastIndex, &keys.last_index, self.last_index.bytes());
+        if let Some([hard_state, uncommit]) = &self.commit {
+            visit(Meta::HardState, &keys.hard_state, hard_state.bytes());
+            visit(Meta::UncommitIndex, &keys.uncommit_index, uncommit.bytes());
+        }
+    }
 }
 
 /// Returns the end of the log after `write`, or `None` if the write is not an extension. Only the
@@ -122,23 +159,16 @@ pub(super) fn encode(
     let group = keys.group;
     let entries = &*write.entries;
 
-    let commit_records = end.hard_state.as_ref().map(|state| CommitRecords {
-        hard_state: EncodedIndex::hard_state(group, state),
-        uncommit_index: EncodedIndex::uncommit(group, state.commit + 1),
-    });
     let last = &end.last;
-    let last_index_record = EncodedIndex::last(group, last);
-    let last_index_record = last_index_record.bytes();
+    let state_keys = keys.states.as_deref();
+    let state_puts = state_keys.map(|keys| StatePuts::new(group, keys, end));
 
     // The first pass checks the entries and computes the exact size of their changes.
     let unchanged_up_to = end.unchanged_up_to;
     let mut previous_index = unchanged_up_to;
-    let mut batch_len = keys.last_index.put_len(last_index_record.len());
-    if let Some(records) = &commit_records {
-        batch_len += keys.hard_state.put_len(records.hard_state.bytes().len());
-        batch_len += keys
-            .uncommit_index
-            .put_len(records.uncommit_index.bytes().len());
+    let mut batch_len = 0;
+    if let Some(puts) = &state_puts {
+        puts.for_each(|_, key, record| batch_len += key.put_len(record.len()));
     }
     for entry in entries {
         let len = record::entry_len(entry, None);
@@ -181,24 +211,19 @@ pub(super) fn encode(
         puts_start,
     );
 
-    // The state records follow the entries, in the same order as on the general path. Each is noted
-    // in the batch too, so that the store can update its copy of these records in memory.
-    let mut put = |key, meta, record| {
-        let place = changes.put_bytes(key, record);
-        db.list_meta(changes, group, meta, place);
-    };
-    put(&keys.last_index, Meta::LastIndex, last_index_record);
-    if let Some(CommitRecords {
-        hard_state,
-        uncommit_index,
-    }) = &commit_records
-    {
-        put(&keys.hard_state, Meta::HardState, hard_state.bytes());
-        put(
-            &keys.uncommit_index,
-            Meta::UncommitIndex,
-            uncommit_index.bytes(),
-        );
+    // Each change of the states is noted too, so that the writer can update their copy in memory.
+    match &state_puts {
+        Some(puts) => puts.for_each(|meta, key, record| {
+            let place = changes.put_bytes(key, record);
+            db.list_meta(changes, group, meta, place);
+        }),
+        None => {
+            let progress = Progress {
+                last_index: last.last_index,
+                commit: last.commit,
+            };
+            changes.list_state(group, StateChange::Advance(progress));
+        }
     }
 
     Ok(Some(Effect {

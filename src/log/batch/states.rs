@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
+use super::checks::has_same_term_and_vote;
 use crate::db::Db;
 use crate::error::Result;
 use crate::files::random::random_id;
 use crate::format::keys;
+use crate::format::progress::Progress;
 use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
 };
-use crate::format::write_batch::BatchEncoder;
+use crate::format::write_batch::{BatchEncoder, StateChange};
 use crate::log::group_state::GroupState;
 
 /// Adds the state records that differ from `old` to the changes, and deletes the record of a
@@ -42,25 +44,12 @@ pub(super) fn put_state_records(
         })?;
     }
 
-    let last_of = |state: &GroupState| LastIndex {
-        last_index: state.terms.last(),
-        last_term: state.terms.last_term(),
-        commit: state.commit(),
-    };
-    let last = last_of(next);
-    if is_new_group || last != last_of(old) {
-        encoder.put(&last)?;
-    }
-
-    if is_new_group || next.hard_state != old.hard_state {
-        encoder.put(&next.hard_state)?;
-    }
-
-    // This record stores the commit index in the form of the first uncommitted index.
-    if is_new_group || next.commit() != old.commit() {
-        encoder.put(&UncommitIndex {
-            uncommit_index: next.commit() + 1,
-        })?;
+    match mere_progress(old, next) {
+        Some(progress) if !is_new_group && db.packs_progress(group) => {
+            let change = StateChange::Advance(progress);
+            encoder.changes.list_state(group, change);
+        }
+        _ => encoder.put_log_end(old, next)?,
     }
 
     let has_same_applied = next.applied == old.applied
@@ -87,6 +76,19 @@ pub(super) fn put_state_records(
     }
 }
 
+/// Returns the progress of `next`, if it has advanced and the three records that have it are
+/// otherwise as in `old`.
+fn mere_progress(old: &GroupState, next: &GroupState) -> Option<Progress> {
+    let [before, after] = [old, next].map(|state| Progress {
+        last_index: state.last_index(),
+        commit: state.commit(),
+    });
+    let has_same_terms = next.terms.last_term() == old.terms.last_term()
+        && has_same_term_and_vote(&old.hard_state, &next.hard_state);
+
+    (has_same_terms && after != before && after.follows(before)).then_some(after)
+}
+
 /// Adds the state records of one group to the changes of a write.
 struct StateRecordEncoder<'a> {
     db: &'a Db,
@@ -95,6 +97,34 @@ struct StateRecordEncoder<'a> {
 }
 
 impl StateRecordEncoder<'_> {
+    /// Puts those of the last index, the hard state and the uncommit index that differ from `old`,
+    /// or all three if the group is new.
+    fn put_log_end(&mut self, old: &GroupState, next: &GroupState) -> Result<()> {
+        let is_new_group = old.creation_id.is_none();
+
+        let last_of = |state: &GroupState| LastIndex {
+            last_index: state.terms.last(),
+            last_term: state.terms.last_term(),
+            commit: state.commit(),
+        };
+        let last = last_of(next);
+        if is_new_group || last != last_of(old) {
+            self.put(&last)?;
+        }
+
+        if is_new_group || next.hard_state != old.hard_state {
+            self.put(&next.hard_state)?;
+        }
+
+        // This record stores the commit index in the form of the first uncommitted index.
+        if is_new_group || next.commit() != old.commit() {
+            self.put(&UncommitIndex {
+                uncommit_index: next.commit() + 1,
+            })?;
+        }
+        Ok(())
+    }
+
     /// Encodes `record`, and puts it under the key that its type has in this group.
     fn put<R: MetaRecord>(&mut self, record: &R) -> Result<()> {
         let encode = |out: &mut Vec<u8>| {

@@ -133,16 +133,23 @@ fn run(command: &mut Command) {
     assert!(status.success(), "{command:?}: {status}");
 }
 
+fn releases_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/releases")
+}
+
+/// Returns the closed and the killed archive of a fixture in one release.
+pub fn of_release(release: impl AsRef<Path>, fixture: &str) -> [Archive; 2] {
+    let dir = releases_dir().join(release);
+    End::BOTH.map(|end| Archive(dir.join(end.archive_name(fixture))))
+}
+
 /// Returns the archives of a fixture, from all releases that have it.
 fn released(fixture: &str) -> Vec<Archive> {
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/releases");
-
     let mut archives = Vec::new();
-    for release in fs::read_dir(releases).unwrap() {
-        let release = release.unwrap().path();
-        let paths = End::BOTH.map(|end| release.join(end.archive_name(fixture)));
-        if paths.iter().any(|path| path.exists()) {
-            archives.extend(paths.map(Archive));
+    for release in fs::read_dir(releases_dir()).unwrap() {
+        let of_release = of_release(release.unwrap().file_name(), fixture);
+        if of_release.iter().any(|archive| archive.0.exists()) {
+            archives.extend(of_release);
         }
     }
     assert!(!archives.is_empty(), "no release has the fixture {fixture}");

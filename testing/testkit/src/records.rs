@@ -60,13 +60,13 @@ impl Records<'_> {
         Ok(rows.iter().map(decode).collect())
     }
 
-    /// Returns where a state, or an entry in the segment map, is stored. Other keys have no such
-    /// place.
+    /// Returns where a state, a progress record, or an entry in the segment map is stored. Other
+    /// keys have no such place.
     fn place(&self, key: &[u8]) -> Result<Option<Place>, Error> {
         let Some(Key::Entry(group, index)) = keys::parse(key) else {
-            let is_state =
-                keys::state_of(key).is_some() && self.0.cf_handle(STATE_COLUMN_FAMILY).is_some();
-            return Ok(is_state.then(|| (STATE_COLUMN_FAMILY, key.to_vec())));
+            let is_state = keys::state_of(key).is_some() || keys::parse_progress(key).is_some();
+            let has_family = is_state && self.0.cf_handle(STATE_COLUMN_FAMILY).is_some();
+            return Ok(has_family.then(|| (STATE_COLUMN_FAMILY, key.to_vec())));
         };
 
         let extent = self

@@ -109,6 +109,8 @@ corruptions! {
         |store| tamper(store, |db| db.delete(keys::FORMAT).unwrap());
     format_newer: 5 "format-newer" "the store" Impossible,
         |store| tamper(store, |db| set_format(db, record::STORE_VERSION + 1));
+    progress_corrupt: 3 "database-corrupt" "/progress/4" Impossible,
+        |store| tamper(store, |db| db.put(keys::progress(4), "not a record").unwrap());
 
     hole_after_commit: 3 "hole" "/raft/entry/55" Lossy(after(11, 54)),
         |store| tamper(store, |db| db.delete(keys::entry(0, 55)).unwrap());

@@ -32,6 +32,11 @@ impl Layout for Segments {
         self.states.put_tag.with_key(&keys::meta_buf(group, meta))
     }
 
+    fn packs_progress(&self, group: u64) -> bool {
+        // Group 0 has the layout that the crate promises: all its keys are always up to date.
+        group != 0
+    }
+
     fn delete_entries(
         &self,
         changes: &mut BatchEncoder,
@@ -51,13 +56,7 @@ impl Layout for Segments {
         batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, &*key);
 
         changes.append_deletion(batch.data());
-
-        // A change without a place in the batch removes the record from the copy in memory.
-        changes.list_state(StateChange {
-            group,
-            meta,
-            place: None,
-        });
+        changes.list_state(group, StateChange::Set(meta, None));
         Ok(())
     }
 
@@ -71,7 +70,7 @@ impl Layout for Segments {
     }
 
     fn state(&self, group: u64, meta: Meta) -> Result<Option<Vec<u8>>> {
-        Ok(self.states.loaded.lock().get(group, meta).cloned())
+        Ok(self.states.loaded.lock().get(group, meta))
     }
 
     fn groups(&self) -> Result<Vec<u64>> {
@@ -133,13 +132,14 @@ impl Layout for Segments {
 impl Segments {
     /// Returns a batch that clears the family of the states, and writes all states and extents
     /// again from memory. No read needs an older SST file afterwards. The caller holds the writer's
-    /// lock.
+    /// lock, and must write the batch next.
     pub(crate) fn copy_states(&self) -> Result<BatchEncoder> {
         let mut batch = WriteBatch::default();
         let family = self.families.handle(STATE_COLUMN_FAMILY)?;
 
         // All keys begin with '/', and '0' is the next byte value.
         batch.delete_range_cf(&family, "/", "0");
+        self.states.loaded.lock().merge_progress();
 
         for group in self.groups()? {
             for meta in Meta::STATES {

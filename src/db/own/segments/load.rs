@@ -24,7 +24,7 @@ impl Segments {
     /// Reads the states and the segment map, and chooses the next segment.
     ///
     /// # Errors
-    /// As [`load_map`].
+    /// As [`load_map`] and [`StateRecords::load_progress`].
     pub(crate) fn load(raw: &Arc<RawRecords>) -> Result<Segments> {
         let families = &raw.families;
 
@@ -81,19 +81,21 @@ impl Segments {
         })
     }
 
-    /// Replaces the map with the stored one after a failed write, if that can be read.
+    /// Replaces the states and the map with the stored ones after a failed write, if those can be
+    /// read.
     #[cold]
-    pub(crate) fn reload_map(&self) {
+    pub(crate) fn reload(&self) {
         if let Ok(states) = read_states(&self.raw)
             && let Ok(map) = load_map(&self.raw, &states)
         {
             *self.map.lock() = map;
+            *self.states.loaded.lock() = states;
         }
     }
 }
 
-/// Reads the states of all groups from RocksDB. Their family also holds the extents of the
-/// segment map, whose keys sort first, so the scan begins after the extents.
+/// Reads the states of all groups from RocksDB, and applies the progress records, whose keys follow
+/// the states of their groups. The scan begins after the extents of the segment map.
 fn read_states(raw: &RawRecords) -> Result<StateRecords> {
     let mut records = StateRecords::default();
     let options = scan_options(ScanLength::Long);
@@ -104,7 +106,9 @@ fn read_states(raw: &RawRecords) -> Result<StateRecords> {
         None,
         |key, record| {
             if let Some((group, meta)) = keys::state_of(key) {
-                records.put(group, meta, record);
+                records.set(group, meta, Some(record));
+            } else if let Some(number) = keys::parse_progress(key) {
+                records.load_progress(number, record)?;
             }
             Ok(ControlFlow::Continue(()))
         },
@@ -169,7 +173,7 @@ fn end_of_open_extent(
 ) -> Result<u64> {
     let last_index_record = states
         .get(group, Meta::LastIndex)
-        .and_then(|bytes| record::decode_meta::<LastIndex>(group, bytes).ok());
+        .and_then(|bytes| record::decode_meta::<LastIndex>(group, &bytes).ok());
     let mut end = extent.end;
     if let Some(record) = &last_index_record {
         end = end.max(record.last_index.saturating_add(1));

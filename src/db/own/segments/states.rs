@@ -2,20 +2,37 @@
 //!
 //! The *states* are the small records of a group that writes replace often, such as its hard state
 //! and last index ([`Meta::STATES`]).
+//!
+//! Most writes change only the [`Progress`] of their groups, which three of the states have. One
+//! *progress record* for all groups of such a write takes the place of these puts. To *unpack*
+//! these records is to put the states that they have changed, and to delete them all, in one write.
+
+use std::ops::Range;
 
 use parking_lot::Mutex;
+use rocksdb::WriteBatch;
 
 use super::group_map::GroupMap;
-use crate::format::keys::Meta;
-use crate::format::write_batch::{EncodedBatch, PutTag};
+use crate::config::STATE_COLUMN_FAMILY;
+use crate::db::rocks::families::Families;
+use crate::error::{CorruptionKind, Error, Result};
+use crate::format::keys::{self, Meta};
+use crate::format::progress::Progress;
+use crate::format::record::{self, LastIndex, ProgressEncoder};
+use crate::format::write_batch::{BatchJoiner, EncodedBatch, PutTag, StateChange};
+
+/// An upper bound of the bytes that the unpacking of one group adds to the memtables.
+const UNPACKED_GROUP_BYTES: u64 = 450;
 
 /// The states of a store's own database.
 ///
 /// Invariants:
 /// 1. The states and the entries of one write are flushed at different times. A crash in between
 ///    loses nothing, because RocksDB keeps a WAL until all families have flushed its writes.
-/// 2. `loaded` has the records that RocksDB would return. It changes with each write that RocksDB
-///    has accepted, before that write is acknowledged.
+/// 2. `loaded` has the stored states with the progress records applied in their order. Like the
+///    segment map, it changes just before RocksDB gets the write, and is read again if that fails.
+/// 3. A progress record is newer than the three states of each group that it names. A write that
+///    puts or deletes one of those therefore unpacks the records.
 pub(crate) struct States {
     /// The bytes that begin a put into the family of the states.
     pub(crate) put_tag: PutTag,
@@ -25,60 +42,257 @@ pub(crate) struct States {
 
 /// The encoded state records of each group that has any. Their checksums are not verified yet.
 #[derive(Default)]
-pub(crate) struct StateRecords(GroupMap<GroupRecords>);
+pub(crate) struct StateRecords {
+    groups: GroupMap<GroupRecords>,
+    /// The numbers of the stored progress records.
+    packed: Range<u64>,
+    /// The groups that these records name.
+    packed_groups: Vec<u64>,
+    encoder: ProgressEncoder,
+}
 
-/// The state records of one group, in the order of [`Meta::STATES`].
-type GroupRecords = [Option<Vec<u8>>; Meta::STATES.len()];
+#[derive(Default)]
+struct GroupRecords {
+    /// The newest progress, unless `records` have it.
+    progress: Option<Progress>,
+    /// The records in the order of [`Meta::STATES`].
+    records: [Option<Vec<u8>>; Meta::STATES.len()],
+}
 
-// `meta as usize` indexes `GroupRecords`. The snapshot record is no state, so it must come last.
+// `meta as usize` indexes the records. The snapshot record is no state, so it must come last.
 const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());
 
+/// The occasion on which a write unpacks the progress records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unpack {
+    Now,
+    /// Only if invariant 3 of [`States`] demands it.
+    IfOutdated,
+}
+
+impl GroupRecords {
+    fn stored(&self, meta: Meta) -> Option<&[u8]> {
+        self.records.get(meta as usize)?.as_deref()
+    }
+
+    /// Returns a record as it is after the newest progress.
+    fn get(&self, group: u64, meta: Meta) -> Option<Vec<u8>> {
+        let stored = self.stored(meta)?;
+        let advanced = self
+            .progress
+            .and_then(|progress| record::advanced_state(group, meta, stored, progress));
+        Some(advanced.map_or_else(|| stored.to_vec(), |record| record.bytes().to_vec()))
+    }
+
+    /// Stores a copy of a record, in the buffer of the record that it replaces.
+    fn set(&mut self, meta: Meta, record: Option<&[u8]>) {
+        let Some(place) = self.records.get_mut(meta as usize) else {
+            return;
+        };
+        match record {
+            Some(record) => record.clone_into(place.get_or_insert_default()),
+            None => *place = None,
+        }
+    }
+
+    /// Moves the newest progress into the records.
+    fn merge_progress(&mut self, group: u64) {
+        let Some(progress) = self.progress.take() else {
+            return;
+        };
+        for meta in Progress::STATES {
+            if let Some(stored) = self.stored(meta)
+                && let Some(record) = record::advanced_state(group, meta, stored, progress)
+            {
+                self.set(meta, Some(record.bytes()));
+            }
+        }
+    }
+
+    /// Returns the group's two indexes, unless their record is missing or corrupt.
+    fn newest_progress(&self, group: u64) -> Option<Progress> {
+        self.progress.or_else(|| {
+            let last = record::decode_meta::<LastIndex>(group, self.stored(Meta::LastIndex)?);
+            last.ok().map(|last| Progress {
+                last_index: last.last_index,
+                commit: last.commit,
+            })
+        })
+    }
+}
+
+/// # Reads
 impl StateRecords {
     /// Returns the groups in ascending order.
     pub(crate) fn groups(&self) -> Vec<u64> {
-        let mut groups: Vec<u64> = self.0.keys().copied().collect();
+        let mut groups: Vec<u64> = self.groups.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
 
-    pub(crate) fn get(&self, group: u64, meta: Meta) -> Option<&Vec<u8>> {
-        self.0.get(&group)?.get(meta as usize)?.as_ref()
+    pub(crate) fn get(&self, group: u64, meta: Meta) -> Option<Vec<u8>> {
+        self.groups.get(&group)?.get(group, meta)
     }
 
-    /// Stores a copy of a state record, in the buffer of the record that it replaces.
+    /// Returns an upper bound of the size of the unpacking, or `None` without progress records.
+    pub(crate) fn unpacked_bytes(&self) -> Option<u64> {
+        let bytes = self.packed_groups.len() as u64 * UNPACKED_GROUP_BYTES;
+        (!self.packed.is_empty()).then_some(bytes)
+    }
+}
+
+/// # Changes
+impl StateRecords {
+    /// Replaces or deletes a state record. A group without any record is removed. Returns whether
+    /// this outdates a progress record.
+    pub(crate) fn set(&mut self, group: u64, meta: Meta, record: Option<&[u8]>) -> bool {
+        let records = self.groups.entry(group).or_default();
+        let is_outdated = records.progress.is_some() && Progress::STATES.contains(&meta);
+        if is_outdated {
+            records.merge_progress(group);
+        }
+
+        records.set(meta, record);
+        if records.records.iter().all(Option::is_none) {
+            self.groups.remove(&group);
+        }
+        is_outdated
+    }
+
+    /// Notes the progress of a group. A group that has lost all its states gets none by this.
     #[inline]
-    pub(crate) fn put(&mut self, group: u64, meta: Meta, record: &[u8]) {
-        if let Some(place) = self.0.entry(group).or_default().get_mut(meta as usize) {
-            record.clone_into(place.get_or_insert_default());
+    fn advance(&mut self, group: u64, progress: Progress) {
+        if let Some(records) = self.groups.get_mut(&group)
+            && records.progress.replace(progress).is_none()
+        {
+            self.packed_groups.push(group);
         }
     }
 
-    /// Removes a state record, and also its group if that has no other record.
-    fn delete(&mut self, group: u64, meta: Meta) {
-        let Some(records) = self.0.get_mut(&group) else {
-            return;
-        };
+    /// Applies a stored progress record. The caller has set all stored states of its groups, and
+    /// passes the records in the order of their numbers.
+    ///
+    /// # Errors
+    /// `Reason::Corruption`: the record is corrupt or lowers an index, or an earlier one is
+    /// missing. Any group may have lost its progress then.
+    pub(crate) fn load_progress(&mut self, number: u64, bytes: &[u8]) -> Result<()> {
+        let kind = CorruptionKind::Database;
+        let key = || keys::display(&keys::progress(number));
+        let corrupt = |expected: String, found| Error::corruption(kind, key(), expected, found);
 
-        if let Some(record) = records.get_mut(meta as usize) {
-            *record = None;
+        let record = record::decode_progress(number, bytes).map_err(|e| e.at(kind, key()))?;
+        let earlier = self.packed.end - self.packed.start;
+        if record.position != earlier {
+            let expected = format!("{} progress records before this one", record.position);
+            return Err(corrupt(expected, earlier.to_string()));
         }
-        if records.iter().all(Option::is_none) {
-            self.0.remove(&group);
+        // No real store reaches such a number, and counting on from it could overflow.
+        if number > u64::MAX / 2 {
+            return Err(corrupt("a lower number".to_owned(), number.to_string()));
         }
+
+        for (group, progress) in record.items {
+            if let Some(records) = self.groups.get(&group)
+                && let Some(before) = records.newest_progress(group)
+                && !progress.follows(before)
+            {
+                let expected = format!("at least {before:?} in group {group}");
+                return Err(corrupt(expected, format!("{progress:?}")));
+            }
+            self.advance(group, progress);
+        }
+
+        let first = if earlier == 0 {
+            number
+        } else {
+            self.packed.start
+        };
+        self.packed = first..number + 1;
+        Ok(())
+    }
+
+    /// Forgets the progress records, and returns the groups whose states they have changed. The
+    /// caller's next write must put these states and delete the records.
+    pub(crate) fn merge_progress(&mut self) -> Vec<u64> {
+        self.packed.start = self.packed.end;
+
+        let groups = std::mem::take(&mut self.packed_groups);
+        for group in &groups {
+            if let Some(records) = self.groups.get_mut(group) {
+                records.merge_progress(*group);
+            }
+        }
+        groups
     }
 }
 
 impl States {
-    /// Updates the copy in memory with batches that RocksDB has accepted.
-    pub(crate) fn update<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) {
-        let mut loaded = self.loaded.lock();
-        for batch in batches {
-            for (group, meta, record) in batch.states() {
-                match record {
-                    Some(record) => loaded.put(group, meta, record),
-                    None => loaded.delete(group, meta),
+    /// Applies the batches of a write to the copy in memory. Adds the record of their progress to
+    /// `out`, or else the unpacking of all progress. Returns by how many bytes a later unpacking
+    /// has grown.
+    ///
+    /// The caller has the `Writer`, and must write `out` next (invariant 2).
+    #[inline]
+    pub(crate) fn update<'a>(
+        &self,
+        families: &Families,
+        batches: impl Iterator<Item = &'a EncodedBatch>,
+        mut unpack: Unpack,
+        out: &mut BatchJoiner<'_>,
+    ) -> Result<u64> {
+        let loaded = &mut *self.loaded.lock();
+        let groups_before = loaded.packed_groups.len();
+        let Range { start, end: number } = loaded.packed;
+        loaded.encoder.begin(number - start);
+
+        for (group, change) in batches.flat_map(EncodedBatch::states) {
+            match change {
+                StateChange::Advance(progress) => {
+                    loaded.advance(group, progress);
+                    loaded.encoder.push(group, progress);
+                }
+                StateChange::Set(meta, record) => {
+                    if loaded.set(group, meta, record) {
+                        unpack = Unpack::Now;
+                    }
                 }
             }
         }
+
+        if unpack == Unpack::Now {
+            return self.unpack(families, loaded, out).map(|()| 0);
+        }
+        if let Some(record) = loaded.encoder.finish(number) {
+            out.put(&self.put_tag.with_key(&keys::progress(number)), record);
+            loaded.packed.end += 1;
+        }
+        Ok((loaded.packed_groups.len() - groups_before) as u64 * UNPACKED_GROUP_BYTES)
+    }
+
+    /// Adds the deletion of all progress records to `out`, and the states that have progressed.
+    #[cold]
+    fn unpack(
+        &self,
+        families: &Families,
+        loaded: &mut StateRecords,
+        out: &mut BatchJoiner<'_>,
+    ) -> Result<()> {
+        // The numbers go on ascending, so that these ranges never overlap.
+        if !loaded.packed.is_empty() {
+            let [start, end] = [loaded.packed.start, loaded.packed.end].map(keys::progress);
+            let mut deletion = WriteBatch::default();
+            deletion.delete_range_cf(&families.handle(STATE_COLUMN_FAMILY)?, start, end);
+            out.append(deletion.data());
+        }
+
+        for group in loaded.merge_progress() {
+            let records = loaded.groups.get(&group);
+            for meta in Progress::STATES {
+                if let Some(record) = records.and_then(|records| records.stored(meta)) {
+                    out.put(&self.put_tag.with_key(&keys::meta_buf(group, meta)), record);
+                }
+            }
+        }
+        Ok(())
     }
 }
