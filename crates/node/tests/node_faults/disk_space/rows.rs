@@ -8,6 +8,7 @@ mod slow_members;
 
 use std::time::{Duration, Instant};
 
+use fastrand::Rng;
 use raft_rocks::StoreOptions;
 use raft_rocks_node::{Context, ErrorKind, MachineResult, RowMachine};
 use raft_rocks_testkit::disk::Disk;
@@ -52,9 +53,9 @@ impl RowMachine for Map {
 }
 
 /// Returns a command that writes noise to the rows with these numbers.
-fn command_for(numbers: &[u64]) -> Vec<u8> {
+fn command_for(numbers: &[u64], random: &mut Rng) -> Vec<u8> {
     let mut command = vec![0; numbers.len() * ROW_BYTES as usize];
-    fastrand::fill(&mut command);
+    random.fill(&mut command);
     for (row, number) in command.chunks_mut(ROW_BYTES as usize).zip(numbers) {
         row[..KEY_LEN].copy_from_slice(&number.reverse_bits().to_be_bytes());
     }
@@ -63,6 +64,7 @@ fn command_for(numbers: &[u64]) -> Vec<u8> {
 
 struct Service {
     group: Group<Map>,
+    random: Rng,
     last_tick: Instant,
     /// The longest time that a proposal and the calls of all nodes after it have taken.
     longest_round: Duration,
@@ -91,7 +93,7 @@ impl Service {
     fn write(&mut self, bytes: u64) {
         let numbers = Vec::from_iter(0..bytes / ROW_BYTES);
         for numbers in numbers.chunks(128) {
-            let command = command_for(numbers);
+            let command = command_for(numbers, &mut self.random);
             self.run_until("a proposal", |group| {
                 match group.leader().propose(command.clone()) {
                     Ok(_) => true,
@@ -124,7 +126,7 @@ fn on_service(voters: u64, check: impl Fn(&mut Service, &Disk)) {
 
 fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)) {
     let new_disk = || Disk::tmpfs(disk_bytes);
-    run_rounds("rows", new_disk, |first, _| {
+    run_rounds("rows", new_disk, |first, seed| {
         let others = Vec::from_iter((2..=voters).map(|_| new_disk().unwrap()));
         let mut group = Group::new(&[FAMILY]);
         group.dirs = (1..)
@@ -139,6 +141,7 @@ fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)
 
         let mut service = Service {
             group,
+            random: Rng::with_seed(seed),
             last_tick: Instant::now(),
             longest_round: Duration::ZERO,
         };

@@ -32,9 +32,12 @@ impl Load {
         let rows = self.bytes_per_second / TICKS_PER_SECOND / ROW_BYTES;
         let mut refusals = 0;
         for _ in 0..seconds * TICKS_PER_SECOND {
-            let numbers = (0..rows).map(|_| fastrand::u64(..self.state_bytes / ROW_BYTES));
+            let random = &mut service.random;
+            let numbers = (0..rows).map(|_| random.u64(..self.state_bytes / ROW_BYTES));
+            let command = command_for(&Vec::from_iter(numbers), random);
+
             let leader = service.group.node(1);
-            if let Err(error) = leader.propose(command_for(&Vec::from_iter(numbers))) {
+            if let Err(error) = leader.propose(command) {
                 assert!(error.is_storage_full(), "{error}");
                 refusals += 1;
             }
