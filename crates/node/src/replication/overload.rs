@@ -50,7 +50,7 @@ pub(super) enum Delivery {
 
 /// The order in which the leader relies on the followers that take entries, beginning with the one
 /// that it would rather do without.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     OnProbation {
         matched_index: u64,
@@ -74,6 +74,8 @@ struct Load {
     is_disk_full: bool,
     is_backlog_full: bool,
     probation_ticks: usize,
+    /// The standing from which `is_needed` was chosen.
+    ranked_as: Option<Standing>,
     is_needed: bool,
 }
 
@@ -94,6 +96,11 @@ impl Load {
         } else {
             Standing::Fast { matched_index }
         })
+    }
+
+    /// Returns the present standing of the follower `id`, whose load this is.
+    fn standing_in<S: Storage>(&self, raft: &Raft<S>, id: u64) -> Option<Standing> {
+        self.standing(raft.prs().get(id).map_or(0, |progress| progress.matched))
     }
 }
 
@@ -179,7 +186,11 @@ impl Overload {
 
         self.own_throttle.tick();
         self.line.tick(raft.election_timeout());
-        self.choose_majority(raft);
+
+        let has_moved = |(id, load): (&u64, &Load)| load.standing_in(raft, *id) != load.ranked_as;
+        if self.followers.iter().any(has_moved) {
+            self.choose_majority(raft);
+        }
     }
 
     /// Restores the first invariant, also for both halves of a joint configuration.
@@ -191,9 +202,9 @@ impl Overload {
         };
 
         let mut ranking = Vec::new();
-        for (id, load) in &self.followers {
-            let matched_index = members.get(*id).map_or(0, |progress| progress.matched);
-            if let Some(standing) = load.standing(matched_index) {
+        for (id, load) in &mut self.followers {
+            load.ranked_as = load.standing_in(raft, *id);
+            if let Some(standing) = load.ranked_as {
                 ranking.push((standing, Reverse(*id)));
             }
         }

@@ -19,14 +19,14 @@ impl Followers {
     /// Returns the lowest index that any follower needs, and the lowest that an *essential* one
     /// needs: a follower that keeps up, or that a majority depends on.
     pub(crate) fn needed_indexes<S: Storage>(&self, raft: &Raft<S>) -> NeededIndexes {
-        let mut essential = Vec::from_iter(self.by_id.keys().copied());
-        essential.retain(|id| self.overload.needs(*id) || self.is_caught_up(raft, *id));
+        let is_essential = |id| self.overload.needs(id) || self.is_caught_up(raft, id);
+        let essential = self.by_id.iter().filter(|(id, _)| is_essential(**id));
 
-        let needed_index = |id| self.by_id.get(id)?.catch_up.needed_index(raft);
+        let needed_index = |(_, follower): (_, &Follower)| follower.catch_up.needed_index(raft);
         let missed_index = |follower: &Follower| follower.catch_up.missed_index(raft);
         NeededIndexes {
             by_any: self.first_needed_index(raft),
-            by_essential: essential.iter().filter_map(needed_index).min(),
+            by_essential: essential.filter_map(needed_index).min(),
             by_silent: self.by_id.values().filter_map(missed_index).collect(),
         }
     }

@@ -121,7 +121,7 @@ impl Follower {
     }
 
     /// Returns whether the follower is live, and both its log and its machine follow the commits.
-    pub(super) fn keeps_up<S: Storage>(&self, raft: &Raft<S>) -> bool {
+    fn keeps_up<S: Storage>(&self, raft: &Raft<S>) -> bool {
         let commit = raft.raft_log.committed;
         let matched = matched_index(raft, self.id);
         let applied = self.reached_index(matched);
@@ -133,6 +133,11 @@ impl Follower {
             && !self.flow.is_stalled(raft)
             && self.log_lag.is_within(election_ticks / 2, matched, commit)
             && self.apply_lag.is_within(election_ticks, applied, commit)
+    }
+
+    /// Returns whether the follower keeps up, and has acknowledged the entry at `voting_index`.
+    pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, voting_index: u64) -> bool {
+        matched_index(raft, self.id) >= voting_index && self.keeps_up(raft)
     }
 }
 
