@@ -62,5 +62,6 @@ pub(crate) use self::own::fifo;
 pub(crate) use self::own::segments::POINT_DELETES_MAX;
 pub(crate) use self::records::entries::Caching;
 pub(crate) use self::space::LARGE_DATA_BYTES;
+pub use self::space::recent::RecentSpace;
 pub use self::space::rule::BulkWrite;
 pub(crate) use self::wal::timer::{CallTimer, SLOW_CALL};

@@ -26,7 +26,6 @@ use crate::db::reclaim::round::{NoChores, Rounds};
 use crate::db::reclaim::rows::compact_application;
 use crate::db::reclaim::tombstones::TombstoneCosts;
 use crate::error::{Error, Result};
-use crate::files::listing::files_len;
 #[cfg(feature = "tools")]
 use crate::files::lock::Lock;
 use crate::files::sync_marker::slot::MarkerRecord;
@@ -205,12 +204,6 @@ impl Db {
 
 /// # Disk space
 impl Db {
-    /// Returns the size of the WAL files, or 0 if they belong to the application.
-    pub(crate) fn wal_bytes(&self) -> Result<u64> {
-        self.own()
-            .map_or(Ok(0), |own| files_len(&own.wal_files.dir, "log"))
-    }
-
     /// Compacts all SST files of a family of the application, and waits for the end.
     pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
         if let Some(own) = self.own()

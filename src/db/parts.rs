@@ -58,7 +58,7 @@ impl Parts {
             families: &families,
             health: &health,
             wal: &wal,
-            wal_dir: design.keeper.dir().unwrap_or(families.path()),
+            wal_dir: design.keeper.dir(),
             flushes: &flushes,
             mailbox: &mailbox,
             closing: &closing,

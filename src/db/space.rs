@@ -25,6 +25,7 @@
 //! A writer calls [`Space::admit`] before it queues a bulk write, and [`Space::release`] once
 //! RocksDB has the write. In the background, the [reclaimer](super::reclaim) frees dead bytes.
 //! [`application`] keeps the compactions of the application's families within the free space.
+//! Each measurement leaves its result in [`recent`].
 //!
 //! # Failures
 //! A write that does not fit wakes the reclaimer, and is refused if it still does not fit after a
@@ -36,11 +37,13 @@ pub(crate) mod background;
 mod copy;
 pub(crate) mod deleter;
 pub(crate) mod disk;
+pub(crate) mod files;
 mod gate;
+pub(crate) mod recent;
 pub(crate) mod reserve;
 pub(crate) mod rule;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -51,6 +54,7 @@ use self::copy::ApplicationCopy;
 use self::deleter::Deleter;
 use self::disk::{Disk, Reservation};
 use self::gate::Gate;
+use self::recent::Recent;
 use self::reserve::ReserveFile;
 use self::rule::{BulkWrite, Purpose};
 use crate::config::has_segments;
@@ -88,6 +92,9 @@ pub(crate) struct Space {
     flushes: Arc<Flushes>,
     background: Box<dyn BackgroundWork>,
     gate: Arc<Gate>,
+    /// The directory of the WALs, unless they belong to the application.
+    wal_dir: Option<PathBuf>,
+    recent: Recent,
     /// The reserve file next to the SST files, and then that of a separate WAL directory. A
     /// borrowed database has no reserve files.
     reserve_files: Vec<ReserveFile>,
@@ -144,7 +151,7 @@ pub(crate) struct Sources<'a> {
     pub families: &'a Arc<Families>,
     pub health: &'a Arc<SstHealth>,
     pub wal: &'a Arc<Wal>,
-    pub wal_dir: &'a Path,
+    pub wal_dir: Option<&'a Path>,
     pub flushes: &'a Arc<Flushes>,
     pub mailbox: &'a Arc<Mailbox>,
     pub closing: &'a Arc<Closing>,
@@ -171,7 +178,7 @@ impl Space {
         let segment_bytes_min = rule::segment_bytes_min(families.memtable_bytes_max());
         let gate = Gate {
             sst_disk: Disk::of(families.path()),
-            wal_disk: Disk::of(sources.wal_dir),
+            wal_disk: Disk::of(sources.wal_dir.unwrap_or(families.path())),
             snapshots: Default::default(),
             segment_bytes: segment_bytes_min.into(),
             segment_bytes_min,
@@ -199,6 +206,8 @@ impl Space {
             decision_lock: Mutex::default(),
             for_application: ApplicationCopy::new(gate.sst_disk.empty_reservation()).into(),
             gate: Arc::new(gate),
+            wal_dir: sources.wal_dir.map(Path::to_owned),
+            recent: Recent::default(),
             reserve_files,
             queued: AtomicU64::new(0),
             window: AtomicU64::new(0),
@@ -225,6 +234,9 @@ impl Space {
                 self.families.path().display()
             );
         }
+
+        // The reserve files have taken space since the last measurement.
+        self.refresh();
         Ok(())
     }
 
@@ -251,10 +263,19 @@ impl Space {
     pub(crate) fn admit_unchecked(&self, write: BulkWrite, bytes: u64) {
         // Either call counts the write as queued if it succeeds. If both refuse, count it here.
         if !self.take_from_window(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
-            let mut permanent = self.permanent.lock();
-            let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);
-            permanent.cover(queued_before + bytes);
+            self.count_as_queued(&mut self.permanent.lock(), bytes);
         }
+    }
+
+    /// Adds `bytes` to the queued writes, and takes them from the space for further ones.
+    fn count_as_queued(&self, permanent: &mut PermanentReservations, bytes: u64) {
+        let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);
+        permanent.cover(queued_before + bytes);
+
+        // Only the holder of `permanent` changes this value.
+        let proposal_bytes = &self.recent.proposal_bytes;
+        let remaining_bytes = proposal_bytes.load(Ordering::Relaxed).saturating_sub(bytes);
+        proposal_bytes.store(remaining_bytes, Ordering::Relaxed);
     }
 
     /// Admits rows and metadata of the application without ever refusing them. From
@@ -433,9 +454,7 @@ impl Space {
         // These reservations hold the space until the permanent reservations have grown to cover
         // it.
         let _reservations = decision?;
-        let added_bytes = bytes_to_queue + window;
-        let queued_before = self.queued.fetch_add(added_bytes, Ordering::SeqCst);
-        permanent.cover(queued_before + added_bytes);
+        self.count_as_queued(&mut permanent, bytes_to_queue + window);
         self.window.store(window, Ordering::SeqCst);
         Ok(())
     }
@@ -453,17 +472,24 @@ impl Space {
         let purpose = Purpose::Write(write);
         let segment = self.segment_bytes_after(permanent, bytes);
 
-        let bytes_by_disk = if !self.refuses_entries() {
+        let mut reservations = Vec::new();
+        for (disk, copies) in self.disks_of_entries() {
+            let bytes = bytes.saturating_mul(copies);
+            reservations.push(disk.reserve(purpose, bytes, bytes, gate.sizes(disk, segment))?);
+        }
+        Ok(reservations)
+    }
+
+    /// Returns the disks on which entries have to fit, each with the number of its copies of them.
+    fn disks_of_entries(&self) -> Vec<(&Disk, u64)> {
+        let gate = &self.gate;
+        if !self.refuses_entries() {
             vec![]
         } else if gate.wal_disk.is_same(&gate.sst_disk) {
-            vec![(&gate.sst_disk, bytes.saturating_mul(2))]
+            vec![(&gate.sst_disk, 2)]
         } else {
-            vec![(&gate.wal_disk, bytes), (&gate.sst_disk, bytes)]
-        };
-        bytes_by_disk
-            .into_iter()
-            .map(|(disk, bytes)| disk.reserve(purpose, bytes, bytes, gate.sizes(disk, segment)))
-            .collect()
+            vec![(&gate.wal_disk, 1), (&gate.sst_disk, 1)]
+        }
     }
 
     /// Makes a new [measurement](Self::measure) without keeping its lock.
@@ -495,6 +521,8 @@ impl Space {
         self.gate
             .segment_bytes
             .store(permanent.largest_sst_file, Ordering::Relaxed);
+
+        self.update_proposal_bytes(&permanent);
         permanent
     }
 

@@ -10,6 +10,7 @@
 //! - [`reclaim`] decides how much of the log to delete after a refused write.
 //! - [`backoff`] delays the retry of a snapshot that did not fit.
 //! - [`restore_size`] estimates the space for a restore, and warns before the state outgrows it.
+//! - [`row_sizes`] measures the rows of a `RowMachine` after they have changed.
 //! - [`sizes`] counts the bytes of entries for these decisions.
 
 pub(crate) mod admission;
@@ -18,4 +19,5 @@ pub(crate) mod policy;
 pub(crate) mod reclaim;
 pub(crate) mod restore_size;
 pub(crate) mod retention;
+pub(crate) mod row_sizes;
 pub(crate) mod sizes;

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use super::Db;
 use crate::db::space::disk::Reservation;
+use crate::db::space::files::ListedFiles;
+use crate::db::space::recent::RecentSpace;
 use crate::db::space::rule::BulkWrite;
 use crate::error::Result;
 
@@ -96,6 +98,17 @@ impl Db {
 
 /// # Sizes
 impl Db {
+    /// Returns the results of the last measurements, without a system call or a lock.
+    #[inline]
+    pub(crate) fn recent_space(&self) -> RecentSpace {
+        self.parts().space.recent()
+    }
+
+    /// Lists and measures the files of the store.
+    pub(crate) fn list_files(&self, snapshot_dir: &Path) -> Result<ListedFiles> {
+        self.parts().space.list_files(snapshot_dir)
+    }
+
     /// Returns the size of the files in the store's families, also of those that only a reader
     /// keeps.
     pub(crate) fn log_bytes(&self) -> u64 {

@@ -28,6 +28,9 @@ const ROUND_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest time that a step waits for a backup to release the checkpoint lock.
 const CHECKPOINT_WAIT_MAX: Duration = Duration::from_millis(100);
 
+/// The time between two measurements of the store's capacity, each of which lists all its files.
+const CAPACITY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The work that a database adds to the rounds. By default there is none.
 pub(crate) trait Chores<'a> {
     /// Writes the records of corrupt SST files again, where they are known. Runs before each round
@@ -65,6 +68,7 @@ pub(crate) struct Rounds<'a, C> {
     purges: Purges<'a>,
     recheck: CorruptionRecheck,
     after_full_disk: AfterFullDisk,
+    capacity_due_at: Instant,
 }
 
 impl<'a, C: Chores<'a>> Rounds<'a, C> {
@@ -82,6 +86,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
             purges: Purges::new(tombstones),
             recheck: CorruptionRecheck::default(),
             after_full_disk: AfterFullDisk::new(parts),
+            capacity_due_at: Instant::now(),
         }
     }
 
@@ -132,6 +137,11 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
 
         self.recheck.read_if_due(parts);
         self.after_full_disk.resume(parts);
+
+        if Instant::now() >= self.capacity_due_at {
+            parts.space.update_capacity();
+            self.capacity_due_at = Instant::now() + CAPACITY_INTERVAL;
+        }
     }
 
     /// Frees as much space as possible for a write that does not fit.

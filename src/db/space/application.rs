@@ -32,8 +32,12 @@ impl Space {
         let sizes = families
             .of_application()
             .filter_map(|family| families.property(family, LIVE_SST_FILES_SIZE));
+        let sst_bytes = sizes.sum::<u64>();
+        let recent = &self.recent.application_bytes;
+        recent.store(sst_bytes, Ordering::Relaxed);
+
         // A larger compaction runs in parts, and deletes its inputs after each part.
-        let copy = sizes.sum::<u64>().min(COMPACTION_BYTES_MAX);
+        let copy = sst_bytes.min(COMPACTION_BYTES_MAX);
 
         self.gate
             .application_copy

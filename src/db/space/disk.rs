@@ -63,6 +63,12 @@ impl Disk {
         Arc::ptr_eq(&self.reserved, &other.reserved)
     }
 
+    /// Measures the free space, and returns the part of it that is not reserved.
+    pub(crate) fn unreserved_bytes(&self) -> u64 {
+        let reserved = self.reserved.lock();
+        free_bytes(&self.dir).saturating_sub(*reserved)
+    }
+
     /// Returns a reservation of 0 bytes, which its holder can [resize](Reservation::resize) later.
     pub(crate) fn empty_reservation(&self) -> Reservation {
         let reserved = Arc::clone(&self.reserved);

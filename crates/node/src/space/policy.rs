@@ -111,6 +111,11 @@ impl CompactionPolicy {
         self.needed = needed;
     }
 
+    /// Returns whether entries are spared for a silent member.
+    pub(crate) fn is_sparing(&self) -> bool {
+        self.retention.is_sparing()
+    }
+
     /// Returns a compaction if the log is too long or the disk is filling up, unless that has to
     /// wait for the snapshot of a running job. A long log also waits for the backups.
     ///

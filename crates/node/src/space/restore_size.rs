@@ -7,6 +7,7 @@ use std::io::{Read, Seek};
 
 use raft_rocks::RaftMachineStorage;
 
+use super::row_sizes::RowSizes;
 use crate::error::Result;
 use crate::machine::applier::Applier;
 use crate::machine::{StateMachine, rows};
@@ -63,8 +64,6 @@ pub(crate) struct RestoreSizeWatch {
     ticks: usize,
     /// Whether a member with an equal disk may soon be unable to restore the state.
     pub is_exceeded: bool,
-    /// The size of the application's SST files at the last comparison.
-    pub application_bytes: u64,
 }
 
 impl RestoreSizeWatch {
@@ -74,6 +73,7 @@ impl RestoreSizeWatch {
         &mut self,
         storage: &RaftMachineStorage,
         applier: &Applier<impl StateMachine>,
+        rows: &RowSizes,
         election_ticks: usize,
     ) {
         self.ticks += 1;
@@ -81,15 +81,9 @@ impl RestoreSizeWatch {
             return;
         }
 
-        // Ignore an error, because only a warning depends on the result. If the disk has failed,
-        // the next write reports that.
         let store = storage.store();
-        let Ok(usage) = store.disk_usage() else {
-            return;
-        };
-
-        self.application_bytes = usage.application_bytes;
-        let state_bytes = peak_restore_bytes(applier, usage.application_bytes);
+        let space = store.recent_space();
+        let state_bytes = peak_restore_bytes(applier, rows, space.application_bytes);
 
         // A small state does not fill the memtables, so they count with at most its size.
         let working_bytes = WORKING_MEMTABLES * store.options().memtable_capacity() as u64;
@@ -99,14 +93,14 @@ impl RestoreSizeWatch {
         // compaction.
         let was_exceeded = self.is_exceeded;
         let allowed_sixteenths = if was_exceeded { 12 } else { 15 };
-        self.is_exceeded = needed_bytes > usage.capacity_bytes / 16 * allowed_sixteenths;
+        self.is_exceeded = needed_bytes > space.capacity_bytes / 16 * allowed_sixteenths;
         if self.is_exceeded && !was_exceeded {
             log::warn!(
                 "group {}: the state is becoming too large to restore: that takes about {} MiB, and \
                  a disk like this one has {} MiB for it; enlarge the disks or delete data",
                 storage.group_id(),
                 needed_bytes >> 20,
-                usage.capacity_bytes >> 20
+                space.capacity_bytes >> 20
             );
         }
     }
@@ -114,9 +108,13 @@ impl RestoreSizeWatch {
 
 /// Estimates the most disk space that the copies of the state take while a member restores it. That
 /// member may still have old data, of which `application_bytes` are in the store.
-fn peak_restore_bytes(applier: &Applier<impl StateMachine>, application_bytes: u64) -> u64 {
+fn peak_restore_bytes(
+    applier: &Applier<impl StateMachine>,
+    rows: &RowSizes,
+    application_bytes: u64,
+) -> u64 {
     match &applier.families {
-        Some(families) => families.transfer_bytes(),
+        Some(_) => rows.transfer_bytes,
         None if applier.is_in_store() => {
             // The last snapshot may be from a time when the state was smaller.
             let snapshot_bytes = applier.size.bytes.max(application_bytes);

@@ -89,6 +89,11 @@ impl LogRetention {
             .min();
     }
 
+    /// Returns whether any entries are spared.
+    pub(crate) fn is_sparing(&self) -> bool {
+        self.spared_index.is_some()
+    }
+
     /// Returns the size of the runs before the spared entries.
     fn unspared_bytes(&self) -> u64 {
         let Some(spared_index) = self.spared_index else {

@@ -69,10 +69,12 @@ impl<M: StateMachine> AppliedState<M> {
         has_job_ended: bool,
         first_needed: impl Fn() -> Option<u64>,
     ) -> Result<()> {
+        let store = self.storage.store();
+
         // Data in the store may have grown since its last snapshot.
         let mut snapshot_bytes = self.applier.size.bytes;
         if self.applier.is_in_store() {
-            snapshot_bytes = snapshot_bytes.max(self.restore_size.application_bytes);
+            snapshot_bytes = snapshot_bytes.max(store.recent_space().application_bytes);
         }
 
         let facts = Facts {
@@ -83,7 +85,6 @@ impl<M: StateMachine> AppliedState<M> {
             has_job_ended,
             has_backups: self.snapshots.has_backups(),
         };
-        let store = self.storage.store();
         let snapshot_fits = |bytes| store.check_space(BulkWrite::Snapshot, bytes).is_ok();
 
         match self.policy.take_due(facts, first_needed, snapshot_fits) {
@@ -119,6 +120,9 @@ impl<M: StateMachine> AppliedState<M> {
         let Some(bytes) = self.policy.lookahead_bytes() else {
             return Ok(());
         };
+        if self.is_known_to_fit(bytes) {
+            return Ok(());
+        }
 
         // Check the space for an imagined proposal, whose refusal is no error.
         match self.check_space_or_reclaim(BulkWrite::Proposal, bytes) {

@@ -1,5 +1,5 @@
-//! `DurableNode` on small disks, and on the stores of the releases. `make crash` runs the same
-//! tests with more rounds.
+//! `DurableNode` on small disks, on the stores of the releases, and with its system calls counted.
+//! `make crash` runs the same tests with more rounds.
 #![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
@@ -12,8 +12,11 @@
 mod common;
 #[path = "../node/harness/mod.rs"]
 mod harness;
+#[path = "../node/heap.rs"]
+mod heap;
 
 mod disk_space;
+mod idle;
 mod released_fixtures;
 
 raft_rocks_testkit::private_mounts!();
