@@ -61,7 +61,7 @@ use crate::config::has_segments;
 use crate::db::flushes::Flushes;
 use crate::db::health::SstHealth;
 use crate::db::rocks::families::Families;
-use crate::db::signals::closing::Closing;
+use crate::db::signals::closing::{Closing, sleep_briefly};
 use crate::db::signals::mailbox::Mailbox;
 use crate::db::wal::Wal;
 use crate::error::{Error, Reason, Result};
@@ -411,8 +411,19 @@ impl Space {
         self.check(write, bytes)
     }
 
-    /// Waits until the last refused write fits, or the reclaimer has done what it can for it.
+    /// Waits for the rounds that earlier refusals have asked of the reclaimer. Then waits until the
+    /// last refused write fits, or the reclaimer has done what it can for it.
     pub(crate) fn wait_for_reclaiming(&self) {
+        // A smaller write that is admitted clears `last_refusal`, while its round is still due.
+        let mailbox = &self.gate.mailbox;
+        let last_round = mailbox.requested_rounds_for_space();
+        while mailbox.rounds_for_space() < last_round && self.wal.check_poison().is_ok() {
+            sleep_briefly();
+        }
+
+        // Release the space of an ended compaction now, as the next round would.
+        self.plan_application_compactions();
+
         let last_refusal = self.permanent.lock().last_refusal;
         if let Some((write, bytes)) = last_refusal {
             // Only the wait matters. If the write still does not fit, its retry reports that.

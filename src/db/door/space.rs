@@ -84,7 +84,7 @@ impl Db {
         self.parts().space.poll_reclaim(round)
     }
 
-    /// Waits until the last refused write fits, or the reclaimer has done what it can for it.
+    /// Waits until the reclaimer has done what it can for the refused writes.
     pub(crate) fn wait_for_reclaiming(&self) {
         self.parts().space.wait_for_reclaiming()
     }

@@ -25,6 +25,9 @@ pub(crate) struct Events {
 pub(crate) struct Mailbox {
     events: Mutex<Events>,
     has_events: Condvar,
+    /// The number of rounds that the reclaimer has begun for writes that lacked space. It changes
+    /// only under the lock of `events`.
+    begun_rounds_for_space: AtomicU64,
     /// The number of rounds that the reclaimer has completed for writes that lacked space.
     rounds_for_space: AtomicU64,
 }
@@ -60,6 +63,10 @@ impl Mailbox {
             timeout.saturating_sub(pause),
         );
 
+        if events.lacks_space {
+            self.begun_rounds_for_space.fetch_add(1, Ordering::SeqCst);
+        }
+
         // Clear all events except the close, which later calls have to see too.
         let closed = events.closed;
         std::mem::replace(
@@ -79,5 +86,11 @@ impl Mailbox {
     /// Returns the number of such rounds. A waiting write counts them to know when to give up.
     pub(crate) fn rounds_for_space(&self) -> u64 {
         self.rounds_for_space.load(Ordering::SeqCst)
+    }
+
+    /// Returns the number of such rounds after which all requests so far are served.
+    pub(crate) fn requested_rounds_for_space(&self) -> u64 {
+        let events = self.events.lock();
+        self.begun_rounds_for_space.load(Ordering::SeqCst) + u64::from(events.lacks_space)
     }
 }

@@ -37,12 +37,18 @@ impl Load {
             let command = command_for(&Vec::from_iter(numbers), random);
 
             let leader = service.group.node(1);
+            let store = leader.storage().store().clone();
+
+            // The reclaimer also starts work by the real clock. Such a flush or rewrite takes space
+            // while it runs, which can be for any number of simulated ticks.
+            let no_reclaiming = store.pause_reclaiming();
+            settle(&store);
             if let Err(error) = leader.propose(command) {
                 assert!(error.is_storage_full(), "{error}");
                 refusals += 1;
             }
+            drop(no_reclaiming);
 
-            let store = leader.storage().store().clone();
             service.group.tick();
             settle(&store);
             store.wait_for_reclaiming();
