@@ -636,6 +636,16 @@ impl Space {
         self.reserve_for_copy(purpose, bytes, wal_bytes)
     }
 
+    /// Checks that an optional compaction with `bytes` of output cannot cause the refusal of a
+    /// proposal. Its output counts twice while it runs: as a reservation, and as the file that it
+    /// writes or that probes for a quota.
+    pub(crate) fn check_optional_compaction(&self, bytes: u64) -> Result<()> {
+        self.refresh();
+        let gate = &self.gate;
+        let peak_bytes = 2 * bytes + rule::METADATA_BYTES;
+        gate.check(&gate.sst_disk, Purpose::Optional, peak_bytes)
+    }
+
     /// Reserves the space for a move of `bytes` of entries. They are written twice: to the WAL, and
     /// by the next flush to an SST file.
     pub(crate) fn reserve_for_move(

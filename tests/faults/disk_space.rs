@@ -14,7 +14,7 @@ use raft_rocks::{
     BulkWrite, CatchUps, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions,
 };
 use raft_rocks_testkit::disk::{Disk, FileSystem};
-use raft_rocks_testkit::{DEADLINE, Effort, until_blocking, until_work_ends};
+use raft_rocks_testkit::{DEADLINE, Effort, settle, until_blocking, until_work_ends};
 
 use crate::common::disks::{leave_free, run_rounds};
 use crate::common::sizes::is_full_size;
@@ -521,6 +521,64 @@ fn entries_for_a_follower_give_way_to_proposals() {
             let space = log.store().wait_for_space(BulkWrite::Proposal, MIB);
             assert!(fits(space), "the log is {:?}", log.log_range());
             write_and_compact(&mut node, &mut catch_ups, noise(MIB as usize));
+        }
+    });
+}
+
+/// Seventeen small segments have 13 MiB, and the disk has about 16 MiB beyond the margin of
+/// proposals.
+///
+/// Regression: the merge began, and proposals were refused while it ran.
+#[test]
+fn merge_of_small_files_waits_until_it_leaves_space_for_proposals() {
+    let segments = |store: &RaftStore| {
+        let files = store.raw_database().live_files().unwrap();
+        files.iter().filter(|file| file.size > 512 << 10).count()
+    };
+
+    on_disks_for(Effort::Brief, 96, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        let no_merges = store.pause_reclaiming();
+        for _ in 0..17 {
+            assert!(append_kib(&store.group(1).unwrap(), 768));
+            store.seal_segment().unwrap();
+        }
+        settle(&store);
+
+        let mut filling = std::fs::File::create(disk.filling()).unwrap();
+        while store.would_accept(BulkWrite::Proposal, 7 * MIB) {
+            filling.write_all(&[0; 256 << 10]).unwrap();
+        }
+        drop(no_merges);
+        store.close().unwrap();
+
+        // The reclaimer measures the capacity at the end of its first round.
+        let store = RaftStore::open(disk.store(), options()).unwrap();
+        until_blocking("a round", || {
+            (store.recent_space().capacity_bytes < u64::MAX).then_some(())
+        });
+        assert_eq!(segments(&store), 17);
+
+        disk.make_room(0);
+        until_blocking("the merge", || (segments(&store) < 17).then_some(()));
+    });
+}
+
+/// The limit is exact, also where a proposal is so large that it raises the margin.
+#[test]
+fn recent_space_has_the_size_from_which_proposals_are_refused() {
+    on_disks_for(Effort::Brief, 96, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        settle(&store);
+
+        for free_mib in [60, 16] {
+            leave_free(disk, free_mib * MIB);
+            // RocksDB's text log can take a further page at any time.
+            until_blocking("the exact limit", || {
+                let limit = store.recent_space().proposal_bytes;
+                let fits = |bytes| store.would_accept(BulkWrite::Proposal, bytes);
+                (limit > 0 && fits(limit - 1) && !fits(limit)).then_some(())
+            });
         }
     });
 }

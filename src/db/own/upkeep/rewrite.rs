@@ -36,6 +36,10 @@ impl Rewriter for Own {
             return parts.space.with_application_rewrite(purpose, bytes, run);
         }
 
+        if purpose == Purpose::Optional {
+            parts.space.check_optional_compaction(bytes)?;
+        }
+
         // Space is always set aside for a compaction of the raft family, up to
         // `COMPACTION_BYTES_MAX`. A rewrite that frees space in this family needs a new reservation
         // only for the bytes beyond that limit.
