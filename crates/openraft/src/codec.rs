@@ -76,8 +76,8 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
 /// `#[serde(default)]`, and use tagged and untagged enums. Unlike JSON, maps can have keys of any
 /// type.
 ///
-/// The storage packs a long `Vec<u8>`, which then costs about as much as a `String`. Within a tagged
-/// enum, an untagged enum or a flattened struct, serde still reads each byte on its own; use
+/// The storage packs a long `Vec<u8>`, which then costs about as much as a `String`. Within a
+/// tagged enum, an untagged enum or a flattened struct, serde still reads each byte on its own; use
 /// `bytes::Bytes` or `serde_bytes` there.
 ///
 /// The format loses some values: it reads `Some(None)` and `Some(())` as `None`. The storage
