@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-rest crash nemesis bench loads microbench fuzz book
+.PHONY: help demo test test-rest crash nemesis bench loads growth microbench fuzz book
 .PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash downgrade
 
 STAGE := scripts/stage
@@ -47,7 +47,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
+ifneq ($(filter bench growth server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
@@ -94,6 +94,10 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 loads: setup ## Measures the gRPC runtime in processes: rates, failovers, a join and a returning member; LOADS passes flags (--help)
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-grpc-testing --bin raft-rocks-loads
 	@$(STAGE) "loads" $(CARGO_TARGET_DIR)/release/raft-rocks-loads $(LOADS)
+
+growth: setup ## Times the calls of the store, the node and the openraft adapter at a usual size and at ten times that; GROWTH passes flags (--help)
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-growth
+	@$(STAGE) "growth" $(CARGO_TARGET_DIR)/release/raft-rocks-growth $(GROWTH)
 
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)
