@@ -20,5 +20,6 @@ pub(crate) mod raft_log;
 pub(crate) mod recovery;
 pub(crate) mod safeguards;
 pub(crate) mod scrub;
+pub(crate) mod stored_snapshot;
 pub(crate) mod term_index;
 pub(crate) mod watchdog;

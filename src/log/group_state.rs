@@ -1,13 +1,12 @@
-//! The state of a group in memory: bounds, terms, hard state and snapshot record. Does no I/O.
+//! The state of a group in memory: bounds, terms, hard state and snapshot. Does no I/O.
 
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
-use crate::format::record::{
-    ConfState, CreationId, HardState, Owner, SnapshotFile, SnapshotRecord,
-};
+use crate::format::record::{ConfState, CreationId, HardState, Owner, SnapshotFile};
 use crate::log::member_history::MemberHistory;
 use crate::log::safeguards::{self, Safeguards};
+use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::TermIndex;
 
 /// The state of one group after its last accepted write.
@@ -35,7 +34,7 @@ pub(crate) struct GroupState {
     /// The indexes of the configuration changes in `(applied, last_index]`, in ascending order.
     /// The list has no record on disk: each open reads the unapplied entries and rebuilds it.
     pub unapplied_changes: Vec<u64>,
-    pub snapshot: Option<Arc<SnapshotRecord>>,
+    pub snapshot: Option<Arc<StoredSnapshot>>,
     pub member_history: Arc<MemberHistory>,
     pub safeguards: Safeguards,
 }
@@ -223,7 +222,7 @@ impl GroupState {
         let Some(snapshot) = &self.snapshot else {
             return Ok(());
         };
-        let SnapshotRecord { index, term, .. } = **snapshot;
+        let StoredSnapshot { index, term, .. } = **snapshot;
         if !(1..=applied).contains(&index) {
             return Err(Violation {
                 expected: format!("a snapshot at an index in 1..={applied}"),
@@ -243,6 +242,7 @@ impl GroupState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::record::SnapshotRecord;
 
     /// The index and the term before the first entry of a log.
     struct Truncated {
@@ -321,7 +321,7 @@ mod tests {
                 term,
                 ..SnapshotRecord::default()
             };
-            state.snapshot = Some(Arc::new(record));
+            state.snapshot = Some(Arc::new(StoredSnapshot::of(&Arc::new(record))));
             state.check()
         };
         assert_eq!(with_snapshot(5, 3), Ok(()));

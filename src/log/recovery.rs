@@ -26,6 +26,7 @@ use crate::log::group_state::{GroupState, Violation};
 use crate::log::member_history::MemberHistory;
 use crate::log::metadata;
 use crate::log::safeguards::Safeguards;
+use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::{TermIndex, lowest_term_after};
 use crate::snapshots::SnapshotDir;
 use crate::snapshots::reader;
@@ -84,12 +85,15 @@ pub(crate) fn load_with_progress(
         })
     })?;
 
-    if let Some(record) = &state.snapshot {
+    // The load has already verified a record that contains its data.
+    if let Some(snapshot) = &state.snapshot
+        && let Some(record) = snapshot.record_in_memory()
+    {
         // If no later entry is applied, the state machine is restored from the snapshot, so even a
         // quick load verifies the data.
         let is_needed_for_restore = record.index == state.applied;
         let verifies_all_data = depth != Depth::Quick || is_needed_for_restore;
-        reader::verify(dir, group, record, verifies_all_data)?;
+        reader::verify(dir, group, &record, verifies_all_data)?;
     }
 
     let level = if decoded < LONG_SCAN_ENTRIES {
@@ -207,8 +211,10 @@ fn load_with(
     } = read_terms(empty_log, &last, applied.applied)?;
     conf_changes.retain(|index| *index > applied.applied);
 
+    let record = snapshot_record(db, group)?.map(Arc::new);
+    let snapshot = record.map(|record| Arc::new(StoredSnapshot::of(&record)));
+
     // A release that does not know the mark can delete or replace its snapshot, and leave the mark.
-    let snapshot = read::<SnapshotRecord>(db, group)?.map(Arc::new);
     let snapshot_index = snapshot.as_ref().map(|snapshot| snapshot.index);
     let safeguards = Safeguards {
         owner: applied.owner,

@@ -108,14 +108,21 @@ impl SnapshotReader {
     }
 
     /// Verifies and discards up to `bytes_max` more bytes of data, and returns their number.
-    /// Returns 0 at the end of the file, and for a snapshot without a file.
+    /// Returns 0 at the end of the data.
     pub(crate) fn skip(&mut self, bytes_max: u64) -> Result<u64> {
-        let Source::File(chunks, path, id) = &mut self.source else {
-            return Ok(0);
-        };
-
-        io::copy(&mut chunks.take(bytes_max), &mut io::sink())
-            .map_err(|e| read_error(path, *id, &e))
+        match &mut self.source {
+            // The data was verified with its record.
+            Source::Record(data) => {
+                let remaining = (data.get_ref().len() as u64).saturating_sub(data.position());
+                let skipped = remaining.min(bytes_max);
+                data.set_position(data.position() + skipped);
+                Ok(skipped)
+            }
+            Source::File(chunks, path, id) => {
+                io::copy(&mut chunks.take(bytes_max), &mut io::sink())
+                    .map_err(|e| read_error(path, *id, &e))
+            }
+        }
     }
 }
 

@@ -127,7 +127,8 @@ impl RaftMachineStorage {
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the snapshot file is corrupt. [`ErrorKind::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the snapshot is corrupt. [`ErrorKind::Io`]: reading failed.
+    /// [`ErrorKind::Failed`]: a write of the snapshot has failed.
     pub fn open_snapshot(&self) -> Result<Option<SnapshotReader>> {
         self.group.log.open_snapshot()
     }

@@ -11,22 +11,19 @@ use super::{RaftMachineStorage, SnapshotPayload};
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::log::batch::request::{IncomingSnapshot, Write};
-use crate::log::raft_log::metadata_of;
-use crate::snapshots::reference_of;
 use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
 
 /// # Snapshots
 impl RaftMachineStorage {
     /// Returns index, term and configuration of the stored snapshot.
     pub fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
-        let record = self.group.log.snapshot_record()?;
-        Some(metadata_of(&record))
+        Some(self.group.log.stored_snapshot()?.metadata())
     }
 
     /// Returns the size of the stored snapshot's data, or 0 without a snapshot. Reads no file.
     pub fn snapshot_bytes(&self) -> u64 {
-        match self.group.log.snapshot_record() {
-            Some(record) => reference_of(&record).data_bytes,
+        match self.group.log.stored_snapshot() {
+            Some(snapshot) => snapshot.data_bytes,
             None => 0,
         }
     }

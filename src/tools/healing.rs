@@ -244,9 +244,11 @@ pub(super) fn corrupt_entries(
     group: u64,
 ) -> Result<Vec<CorruptEntries>> {
     let (state, corrupt_ranges) = scan(db, group)?;
-    if let Some(record) = &state.snapshot {
+    if let Some(snapshot) = &state.snapshot
+        && let Some(record) = snapshot.record_in_memory()
+    {
         let verifies_all_data = true;
-        reader::verify(snapshots, group, record, verifies_all_data)?;
+        reader::verify(snapshots, group, &record, verifies_all_data)?;
     }
     Ok(corrupt_ranges)
 }

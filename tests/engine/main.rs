@@ -12,6 +12,8 @@ mod common;
 mod embed_async;
 #[path = "../../examples/embed_storage.rs"]
 mod embed_storage;
+#[path = "../common/heap.rs"]
+mod heap;
 #[path = "../common/process.rs"]
 mod process;
 #[path = "../../examples/shards.rs"]
@@ -64,6 +66,7 @@ mod shard_kills;
 mod shard_rules;
 mod sizes;
 mod skips;
+mod small_snapshots;
 mod snapshots;
 mod starts;
 mod store;

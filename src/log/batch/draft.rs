@@ -21,6 +21,7 @@ use crate::format::write_batch::{BatchEncoder, EntryOp};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
+use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::TermIndex;
 
 /// The most entries that a truncation deletes one by one. Only a longer tail gets a range
@@ -96,7 +97,7 @@ impl<'a> Draft<'a> {
         }
 
         if let Some(snapshot) = &rare_parts.create {
-            self.create_snapshot(snapshot.record.clone())?;
+            self.create_snapshot(&snapshot.record)?;
         }
 
         // Discard the stored snapshot only if it is the one that the caller has named.
@@ -131,7 +132,7 @@ impl<'a> Draft<'a> {
         if is_skip && self.next.terms.term(record.index) == Some(record.term) {
             self.check_observed_members(record.index, &record.conf_state)?;
         }
-        self.install_snapshot(record.clone())?;
+        self.install_snapshot(record)?;
 
         self.next.observe_stored_members();
         self.next.safeguards.unimported_snapshot = snapshot.is_export().then_some(record.index);
@@ -237,9 +238,9 @@ impl<'a> Draft<'a> {
     ///
     /// The snapshot sets the commit index, the applied index and the configuration, and may raise
     /// the term. It is refused if it is older than the last committed entry.
-    fn install_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
+    fn install_snapshot(&mut self, record: &Arc<SnapshotRecord>) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
-            return Err(invalid_snapshot(&record));
+            return Err(invalid_snapshot(record));
         }
 
         if record.index < self.next.commit() {
@@ -254,7 +255,7 @@ impl<'a> Draft<'a> {
         // term cannot be lower than the term of that entry.
         let committed_term = self.next.terms.term(self.next.commit());
         if committed_term.is_some_and(|term| record.term < term) {
-            return Err(invalid_snapshot(&record));
+            return Err(invalid_snapshot(record));
         }
 
         // Delete from the first index, not from 0. Otherwise the range tombstones of successive
@@ -277,7 +278,7 @@ impl<'a> Draft<'a> {
         next.unapplied_changes.clear();
         next.member_history = Arc::default();
         next.conf_state = Arc::new(record.conf_state.clone());
-        next.snapshot = Some(Arc::new(record));
+        next.snapshot = Some(Arc::new(StoredSnapshot::of(record)));
 
         // No entry of the old log remains, so `delete_tail` has none of their keys to delete.
         self.installs_snapshot = true;
@@ -529,10 +530,10 @@ impl<'a> Draft<'a> {
     }
 
     /// Stores a snapshot of the group's own state machine, and keeps the log.
-    fn create_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
+    fn create_snapshot(&mut self, record: &Arc<SnapshotRecord>) -> Result<()> {
         let term = self.next.term_for_snapshot(record.index)?;
         if term != record.term {
-            return Err(invalid_snapshot(&record));
+            return Err(invalid_snapshot(record));
         }
         self.check_new_members(&record.conf_state)?;
         self.next.safeguards.check_rows_are_usable()?;
@@ -543,7 +544,7 @@ impl<'a> Draft<'a> {
         } else {
             self.check_observed_members(record.index, &record.conf_state)?;
         }
-        self.next.snapshot = Some(Arc::new(record));
+        self.next.snapshot = Some(Arc::new(StoredSnapshot::of(record)));
         Ok(())
     }
 

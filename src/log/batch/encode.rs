@@ -68,7 +68,8 @@ impl<'a> WriteEncoder<'a> {
         if changes_group || puts_metadata {
             let next = &mut draft.next;
             next.safeguards.record_started_node(&next.conf_state);
-            put_state_records(self.db, draft.changes, group, state, next)?;
+            let new_snapshot = rare_parts.last_snapshot().map(AsRef::as_ref);
+            put_state_records(self.db, draft.changes, group, state, next, new_snapshot)?;
         }
 
         // The record of a start needs no sync. If a power cut loses it, the next start writes it
@@ -88,6 +89,7 @@ impl<'a> WriteEncoder<'a> {
             next: draft.next,
             appended: draft.appended,
             installs_snapshot: draft.installs_snapshot,
+            new_snapshot: rare_parts.last_snapshot().cloned(),
         };
         let effect = Effect {
             unchanged_up_to: draft.unchanged_up_to,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::commit::demand::SyncNeed;
+use crate::format::record::SnapshotRecord;
 use crate::format::write_batch::EncodedBatch;
 use crate::log::entry_cache::{ByteRanges, Chunk, ChunkBytes};
 use crate::log::group_state::GroupState;
@@ -46,6 +47,8 @@ pub(crate) struct Replacement {
     pub appended: AppendedRuns,
     /// Whether the write installs a snapshot, which deletes all earlier entries.
     pub installs_snapshot: bool,
+    /// The record of the write's last snapshot, whose data `next` lacks.
+    pub new_snapshot: Option<Arc<SnapshotRecord>>,
 }
 
 impl Effect {

@@ -1,6 +1,7 @@
 //! The contents of one write of a group, as the caller has collected them.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
@@ -68,9 +69,14 @@ pub(crate) struct RareParts<'a> {
 }
 
 impl RareParts<'_> {
-    /// Returns the snapshots to install and to create.
+    /// Returns the snapshots to install and to create, in this order.
     pub(super) fn snapshots(&self) -> impl Iterator<Item = &IncomingSnapshot> {
         self.install.iter().chain(&self.create).map(Box::as_ref)
+    }
+
+    /// Returns the record of the snapshot that takes effect last.
+    pub(super) fn last_snapshot(&self) -> Option<&Arc<SnapshotRecord>> {
+        self.snapshots().last().map(|snapshot| &snapshot.record)
     }
 
     /// Returns whether the write changes rows or metadata.
@@ -203,7 +209,7 @@ impl<'a> Write<'a> {
 /// A snapshot to be stored: its record, and the file if the data is not in the record.
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshot {
-    pub record: SnapshotRecord,
+    pub record: Arc<SnapshotRecord>,
     pub file: Option<StagedSnapshot>,
 }
 
@@ -217,13 +223,16 @@ impl IncomingSnapshot {
             data: data.to_vec(),
             file: None,
         };
-        IncomingSnapshot { record, file: None }
+        IncomingSnapshot {
+            record: Arc::new(record),
+            file: None,
+        }
     }
 
     /// Returns a snapshot whose data has already been written to `file`.
     pub(crate) fn staged(file: StagedSnapshot) -> Self {
         IncomingSnapshot {
-            record: file.record(),
+            record: Arc::new(file.record()),
             file: Some(file),
         }
     }

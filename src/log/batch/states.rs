@@ -17,12 +17,15 @@ use crate::log::group_state::GroupState;
 
 /// Adds the state records that differ from `old` to the changes, and deletes the record of a
 /// discarded snapshot. A new group gets its random creation id here, and all state records.
+///
+/// `new_snapshot` is the record of the write's last snapshot, whose data `next` lacks.
 pub(super) fn put_state_records(
     db: &Db,
     changes: &mut BatchEncoder,
     group: u64,
     old: &GroupState,
     next: &mut GroupState,
+    new_snapshot: Option<&SnapshotRecord>,
 ) -> Result<()> {
     let mut encoder = StateRecordEncoder { db, group, changes };
 
@@ -70,9 +73,9 @@ pub(super) fn put_state_records(
     if next.snapshot == old.snapshot {
         return Ok(());
     }
-    match &next.snapshot {
-        Some(snapshot) => encoder.put(snapshot.as_ref()),
-        None => db.delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
+    match new_snapshot {
+        Some(record) if next.snapshot.is_some() => encoder.put(record),
+        _ => db.delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
     }
 }
 

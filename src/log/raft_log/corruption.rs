@@ -6,10 +6,12 @@
 use std::sync::Arc;
 
 use super::RaftLog;
+use super::snapshots::LoadedSnapshot;
 use crate::db::Caching;
 use crate::error::{Error, Reason, Result};
 use crate::files::page_cache::evict_from_page_cache;
-use crate::format::record::{self, SnapshotRecord};
+use crate::format::record;
+use crate::log::stored_snapshot::StoredSnapshot;
 use crate::snapshots::reader::SnapshotReader;
 
 /// The most entries that one step of a check reads. With tiny entries, the limit in bytes alone
@@ -73,7 +75,7 @@ pub(crate) struct LogCheck {
 
 /// A snapshot that a check has begun to read.
 struct SnapshotInProgress {
-    record: Arc<SnapshotRecord>,
+    stored: Arc<StoredSnapshot>,
     reader: SnapshotReader,
 }
 
@@ -176,7 +178,7 @@ impl LogCheck {
 
         // Stop if the snapshot has been replaced: the open reader would keep its file on the disk.
         // The new snapshot has only just been written, and is left to the next check.
-        if !self.log.stores_snapshot(&snapshot.record) {
+        if !self.log.stores_snapshot(&snapshot.stored) {
             return Ok(None);
         }
 
@@ -194,14 +196,14 @@ impl LogCheck {
     /// reads the disk.
     fn open_snapshot(&self) -> Result<Option<SnapshotInProgress>> {
         let dir = &self.log.shared.snapshots;
-        self.log.with_snapshot(|record| {
+        self.log.with_snapshot(|LoadedSnapshot { stored, record }| {
             if let Some(file) = &record.file {
                 evict_from_page_cache(dir.file_path(file));
             }
 
             let reader = SnapshotReader::open(dir, self.log.group, record)?;
             Ok(SnapshotInProgress {
-                record: Arc::clone(record),
+                stored: Arc::clone(stored),
                 reader,
             })
         })

@@ -47,10 +47,7 @@ pub(super) fn state_replaced(
         } else {
             "stored"
         };
-        let bytes = match &snapshot.file {
-            Some(file) => file.data_bytes,
-            None => snapshot.data.len() as u64,
-        };
+        let bytes = snapshot.data_bytes;
         ignore_panic(|| {
             log::debug!(
                 "group {group}: {action} a snapshot at index {} ({bytes} bytes){durability}",

@@ -115,14 +115,19 @@ impl LogMemory {
     }
 
     /// Publishes a part of a queued write, and records it as pending until
-    /// [`SharedLog::acknowledge`]. Until then, its entries stay in the cache, and a snapshot file
-    /// that it replaces stays on the disk.
+    /// [`SharedLog::acknowledge`]. Until then, its entries and its snapshot stay in memory, and a
+    /// snapshot file that it replaces stays on the disk.
     #[inline]
     pub(super) fn publish_pending(&mut self, effect: Effect, write: &AcceptedWrite<'_>) {
         // Pin the new entries before they enter the cache: RocksDB may not have them yet.
         let write_number = self.pending.push(effect.unchanged_up_to.saturating_add(1));
         self.cache.pin(self.pending.pinned_from());
 
+        if let Update::Replace(replacement) = &effect.update
+            && let Some(record) = &replacement.new_snapshot
+        {
+            self.pending.keep_snapshot(write_number, Arc::clone(record));
+        }
         if let Some(file) = self.publish(effect, write) {
             self.pending.keep_file(write_number, file);
         }

@@ -1,8 +1,9 @@
-//! The entries and files that a group has to keep for its unacknowledged writes.
+//! The entries, snapshots and files that a group has to keep for its unacknowledged writes.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use crate::format::record::SnapshotFile;
+use crate::format::record::{SnapshotFile, SnapshotRecord};
 use crate::log::entry_cache::NO_PINNED_INDEX;
 
 /// The first changed index of a write that changes no entry, and therefore pins none.
@@ -19,6 +20,8 @@ pub(super) struct PendingWrites {
     /// a new write removes the items with the same or a higher index: it stays pending longer than
     /// their writes. The indexes therefore increase, and the first item is the minimum.
     log_changes: VecDeque<LogChange>,
+    /// The snapshot of the newest pending write that has one. No read needs an earlier one.
+    snapshot: Option<PendingSnapshot>,
     /// The number of the last submitted write.
     submitted: u64,
     /// The number of the last acknowledged write.
@@ -29,6 +32,13 @@ pub(super) struct PendingWrites {
 struct ReplacedFile {
     write_number: u64,
     file: SnapshotFile,
+}
+
+/// A snapshot whose record may not be in RocksDB until its write is acknowledged.
+struct PendingSnapshot {
+    write_number: u64,
+    /// Keeps the record readable through the weak reference in the group's state.
+    _record: Arc<SnapshotRecord>,
 }
 
 /// The first index that a pending write changes.
@@ -72,6 +82,14 @@ impl PendingWrites {
             .push_back(ReplacedFile { write_number, file });
     }
 
+    /// Keeps the record of a snapshot in memory until its write is acknowledged.
+    pub(super) fn keep_snapshot(&mut self, write_number: u64, record: Arc<SnapshotRecord>) {
+        self.snapshot = Some(PendingSnapshot {
+            write_number,
+            _record: record,
+        });
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.submitted == self.acknowledged
     }
@@ -81,6 +99,8 @@ impl PendingWrites {
     #[inline]
     pub(super) fn pop(&mut self) -> Option<SnapshotFile> {
         self.acknowledged += 1;
+        self.snapshot
+            .take_if(|snapshot| snapshot.write_number == self.acknowledged);
 
         if let Some(oldest) = self.log_changes.front()
             && oldest.write_number == self.acknowledged
@@ -92,5 +112,24 @@ impl PendingWrites {
             return None;
         }
         self.replaced_files.pop_front().map(|oldest| oldest.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_is_kept_exactly_until_its_write_is_acknowledged() {
+        let record = Arc::new(SnapshotRecord::default());
+        let mut pending = PendingWrites::default();
+        pending.push(NO_CHANGED_INDEX);
+        let second_write = pending.push(NO_CHANGED_INDEX);
+        pending.keep_snapshot(second_write, Arc::clone(&record));
+
+        pending.pop();
+        assert_eq!(Arc::strong_count(&record), 2);
+        pending.pop();
+        assert_eq!(Arc::strong_count(&record), 1);
     }
 }

@@ -6,12 +6,21 @@ use raft::eraftpb::SnapshotMetadata;
 
 use super::{RaftLog, events};
 use crate::db::BulkWrite;
-use crate::error::{Error, Result};
+use crate::error::{CorruptionKind, Error, Result};
+use crate::format::keys::{self, Meta};
 use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::request::IncomingSnapshot;
+use crate::log::recovery;
+use crate::log::stored_snapshot::StoredSnapshot;
 use crate::snapshots::reader::{SnapshotReader, read_all};
 use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
 use crate::snapshots::{SnapshotId, SnapshotReference};
+
+/// A snapshot of a group with its record, which has the data or names its file.
+pub(super) struct LoadedSnapshot {
+    pub stored: Arc<StoredSnapshot>,
+    pub record: Arc<SnapshotRecord>,
+}
 
 impl RaftLog {
     /// Creates a snapshot file for this group, and returns the writer for its data. The file
@@ -66,24 +75,24 @@ impl RaftLog {
         Ok(IncomingSnapshot::staged(writer.finish()?))
     }
 
-    /// Returns the record of the stored snapshot.
-    pub(crate) fn snapshot_record(&self) -> Option<Arc<SnapshotRecord>> {
+    /// Returns the description of the stored snapshot, from memory.
+    pub(crate) fn stored_snapshot(&self) -> Option<Arc<StoredSnapshot>> {
         self.state(|state| state.snapshot.clone())
     }
 
     /// Returns a reader of the stored snapshot, or `None` if there is no snapshot. Corruption that
     /// the open or the reader finds is recorded for the group.
     pub(crate) fn open_snapshot(self: &Arc<Self>) -> Result<Option<SnapshotReader>> {
-        let open = |record: &Arc<SnapshotRecord>| {
+        let open = |LoadedSnapshot { stored, record }: &LoadedSnapshot| {
             let reader = SnapshotReader::open(&self.shared.snapshots, self.group, record)?;
 
             // An error of the reader counts as corruption of the group only while the group still
             // stores this snapshot.
             let log = Arc::downgrade(self);
-            let record = Arc::clone(record);
+            let stored = Arc::clone(stored);
             Ok(reader.observed(move |error| {
                 if let Some(log) = log.upgrade()
-                    && log.stores_snapshot(&record)
+                    && log.stores_snapshot(&stored)
                 {
                     log.record_read_error(error);
                 }
@@ -94,16 +103,16 @@ impl RaftLog {
             .inspect_err(|e| self.record_read_error(e))
     }
 
-    /// Returns whether the group still exists, and `record` is still its snapshot.
-    pub(super) fn stores_snapshot(&self, record: &Arc<SnapshotRecord>) -> bool {
-        self.check_alive().is_ok() && self.snapshot_record().as_ref() == Some(record)
+    /// Returns whether the group still exists, and still has this snapshot.
+    pub(super) fn stores_snapshot(&self, snapshot: &Arc<StoredSnapshot>) -> bool {
+        self.check_alive().is_ok() && self.stored_snapshot().as_ref() == Some(snapshot)
     }
 
-    /// Returns the record and all data of the stored snapshot.
-    pub(crate) fn read_snapshot(&self) -> Result<Option<(Arc<SnapshotRecord>, Vec<u8>)>> {
-        self.with_snapshot(|record| {
+    /// Returns the description and all data of the stored snapshot.
+    pub(crate) fn read_snapshot(&self) -> Result<Option<(Arc<StoredSnapshot>, Vec<u8>)>> {
+        self.with_snapshot(|LoadedSnapshot { stored, record }| {
             let data = read_all(&self.shared.snapshots, self.group, record)?;
-            Ok((Arc::clone(record), data))
+            Ok((Arc::clone(stored), data))
         })
         .inspect_err(|e| self.record_read_error(e))
     }
@@ -112,18 +121,17 @@ impl RaftLog {
     /// because a newer snapshot has replaced the file meanwhile, it is retried with the newer one.
     pub(super) fn with_snapshot<R>(
         &self,
-        mut read: impl FnMut(&Arc<SnapshotRecord>) -> Result<R>,
+        mut read: impl FnMut(&LoadedSnapshot) -> Result<R>,
     ) -> Result<Option<R>> {
         loop {
-            self.check_alive()?;
-            let Some(record) = self.snapshot_record() else {
+            let Some(snapshot) = self.load_snapshot()? else {
                 return Ok(None);
             };
 
-            match read(&record) {
+            match read(&snapshot) {
                 Ok(value) => return Ok(Some(value)),
-                Err(e) if self.snapshot_record().as_ref() == Some(&record) => {
-                    // The destruction of a group deletes the file but leaves the record in memory.
+                Err(e) if self.stored_snapshot().as_ref() == Some(&snapshot.stored) => {
+                    // The destruction of a group deletes the file but leaves the state in memory.
                     // Report the destruction then, and not the missing file.
                     self.check_alive()?;
                     return Err(e);
@@ -133,4 +141,54 @@ impl RaftLog {
             }
         }
     }
+
+    /// Returns the stored snapshot with its record, or `None` if there is no snapshot. The caller
+    /// must hold no lock of the group.
+    pub(super) fn load_snapshot(&self) -> Result<Option<LoadedSnapshot>> {
+        self.check_alive()?;
+        let Some(stored) = self.stored_snapshot() else {
+            return Ok(None);
+        };
+        if let Some(snapshot) = self.find_record(&stored)? {
+            return Ok(Some(snapshot));
+        }
+
+        // Either a concurrent write has replaced the record, or the disk is corrupt. Read again with
+        // writes blocked to find out.
+        self.at_rest(|state| {
+            let Some(stored) = &state.snapshot else {
+                return Ok(None);
+            };
+            match self.find_record(stored)? {
+                Some(snapshot) => Ok(Some(snapshot)),
+                None => Err(lost_record(self.group, stored.index)),
+            }
+        })?
+    }
+
+    /// Returns `stored` with its record, or `None` if RocksDB has another record, or none.
+    fn find_record(&self, stored: &Arc<StoredSnapshot>) -> Result<Option<LoadedSnapshot>> {
+        let record = match stored.record_in_memory() {
+            Some(record) => Some(record),
+            None => recovery::snapshot_record(&self.db, self.group)?
+                .filter(|record| stored.describes(record))
+                .map(Arc::new),
+        };
+
+        Ok(record.map(|record| LoadedSnapshot {
+            stored: Arc::clone(stored),
+            record,
+        }))
+    }
+}
+
+/// Returns the error for a snapshot at `index` whose record RocksDB no longer has.
+fn lost_record(group: u64, index: u64) -> Error {
+    Error::corruption(
+        CorruptionKind::StateRecord,
+        keys::display(&keys::meta(group, Meta::Snapshot)),
+        format!("the snapshot that was stored at index {index}"),
+        "another snapshot, or none",
+    )
+    .located(group, None)
 }

@@ -8,7 +8,7 @@ use raft::Ready;
 
 use super::RaftLog;
 use crate::error::{Error, Result};
-use crate::format::record::{ConfState, HardState, SnapshotRecord};
+use crate::format::record::{ConfState, HardState};
 use crate::log::batch::request::{IncomingSnapshot, Write};
 use crate::log::group_state::GroupState;
 use crate::log::member_history::ObservedChange;
@@ -68,19 +68,36 @@ impl RaftLog {
         let index = change.index;
         let members = change.after.clone();
 
-        let correction = self.update_unstored(|state| {
+        let wrong_at = self.update_unstored(|state| {
             let history = Arc::make_mut(&mut state.member_history);
             let is_recorded = history.is_last_recorded_change(index);
             history.observe(change, state.applied, &state.unapplied_changes);
 
             let is_wrong = is_recorded && !state.conf_state.has_same_members(&members);
-            is_wrong.then(|| correction(state, index, members))
+            is_wrong.then_some(state.applied)
         });
 
-        match correction {
-            Some(write) => self.write(write),
+        match wrong_at {
+            Some(applied) => self.correct_members(index, applied, members),
             None => Ok(()),
         }
+    }
+
+    /// Makes `members` the stored result of the change at `index`, which is at most `applied`.
+    fn correct_members(&self, index: u64, applied: u64, members: ConfState) -> Result<()> {
+        let mut write = Write::default();
+
+        if self.state(GroupState::snapshot_index) >= index
+            && let Some(snapshot) = self.load_snapshot()?
+        {
+            // The new record has the same data, or names the same file.
+            let mut record = snapshot.record;
+            Arc::make_mut(&mut record).conf_state = members.clone();
+            write = Write::creating(IncomingSnapshot { record, file: None });
+        }
+
+        write.rare_parts().conf_state = Some((Box::new(members), applied));
+        self.write(write)
     }
 
     /// Changes parts of the state that have no record. Excludes writes, each of which replaces the
@@ -117,25 +134,6 @@ impl RaftLog {
             );
         }
     }
-}
-
-/// Returns a write that makes `members` the stored result of the applied change at `index`.
-fn correction(state: &GroupState, index: u64, members: ConfState) -> Write<'static> {
-    let mut write = Write::default();
-
-    if let Some(stored) = &state.snapshot
-        && stored.index >= index
-    {
-        // The new record names the same file, if any.
-        let record = SnapshotRecord {
-            conf_state: members.clone(),
-            ..SnapshotRecord::clone(stored)
-        };
-        write = Write::creating(IncomingSnapshot { record, file: None });
-    }
-
-    write.rare_parts().conf_state = Some((Box::new(members), state.applied));
-    write
 }
 
 #[cold]

@@ -16,7 +16,6 @@ use crate::log::batch::request::ImportStep;
 use crate::log::group_state::GroupState;
 use crate::log::safeguards;
 use crate::rows::changes::{RowBuffer, RowChange};
-use crate::snapshots::reference_of;
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The size of one write of an import.
@@ -166,7 +165,7 @@ fn ends_mark(before: &GroupState, checksum: u32) -> bool {
         return false;
     };
 
-    if reference_of(stored).data_crc == checksum {
+    if stored.data_crc == checksum {
         // If later entries are applied, the mark makes the next start apply them again.
         before.applied == stored.index
     } else {
@@ -205,7 +204,7 @@ impl RaftMachineStorage {
             return Ok(None);
         };
 
-        if self.export_checksum()? != reference_of(&snapshot).data_crc {
+        if self.export_checksum()? != snapshot.data_crc {
             return Err(safeguards::missing_import(snapshot.index));
         }
         Ok(Some(snapshot.index))

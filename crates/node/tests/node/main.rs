@@ -12,6 +12,7 @@ mod common;
 #[path = "../../examples/five_nodes.rs"]
 mod five_nodes;
 mod harness;
+#[path = "../../../../tests/common/heap.rs"]
 mod heap;
 
 mod calls;

@@ -12,7 +12,7 @@
 mod common;
 #[path = "../node/harness/mod.rs"]
 mod harness;
-#[path = "../node/heap.rs"]
+#[path = "../../../../tests/common/heap.rs"]
 mod heap;
 
 mod disk_space;
