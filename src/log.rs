@@ -20,6 +20,7 @@ pub(crate) mod raft_log;
 pub(crate) mod recovery;
 pub(crate) mod safeguards;
 pub(crate) mod scrub;
+mod search_budget;
 pub(crate) mod stored_snapshot;
 pub(crate) mod term_index;
 pub(crate) mod watchdog;

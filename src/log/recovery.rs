@@ -26,6 +26,7 @@ use crate::log::group_state::{GroupState, Violation};
 use crate::log::member_history::MemberHistory;
 use crate::log::metadata;
 use crate::log::safeguards::Safeguards;
+use crate::log::search_budget::SearchBudget;
 use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::{TermIndex, lowest_term_after};
 use crate::snapshots::SnapshotDir;
@@ -34,6 +35,13 @@ use crate::snapshots::reader;
 /// A load that decodes at least this many entries is logged at the info level. Shorter loads use
 /// the debug level, because a store can have thousands of groups.
 const LONG_SCAN_ENTRIES: u64 = 10_000;
+
+/// The reads with which a search finds that a log has a single term: its first and its last entry.
+const PROBES_MIN: u64 = 2;
+
+/// The reads that a quick load spends on its search even if a scan would be faster, because its
+/// caller expects it to pass over corrupt applied entries. They suffice for about fifty terms.
+const QUICK_PROBES_MIN: u64 = 1000;
 
 /// How much of a group is verified; see [`VerifyOnOpen`](crate::VerifyOnOpen).
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -112,7 +120,8 @@ pub(crate) fn load_with_progress(
 /// Returns the terms of the entries that a load need not read one by one.
 ///
 /// `empty_log` holds only the term before the first entry. If `depth` allows the load to skip the
-/// applied entries, a binary search extends it up to `applied`. Otherwise it is returned unchanged.
+/// applied entries, a binary search extends it up to `applied`, or as far as that is cheaper than a
+/// scan. Otherwise it is returned unchanged.
 fn terms_before_scan(
     db: &Db,
     group: u64,
@@ -129,7 +138,12 @@ fn terms_before_scan(
         Depth::Quick => true,
     };
     if skips_applied {
-        return bisect_terms(db, group, empty_log, applied);
+        let probes_min = match depth {
+            Depth::Quick => QUICK_PROBES_MIN,
+            Depth::Full | Depth::AfterChecksums => PROBES_MIN,
+        };
+        let budget = SearchBudget::new(applied.saturating_sub(empty_log.last()), probes_min);
+        return bisect_terms(db, group, empty_log, applied, budget);
     }
 
     // Read the first entry only to bring its block into the block cache, which the scan does not
@@ -163,7 +177,7 @@ pub(crate) fn load_despite_corruption(
             // A scan fails at a corrupt SST file even if a newer file has an intact copy of the
             // entry. A read of the single entry finds that copy.
             let found = match found {
-                Err(e) if is_unreadable(&e) => read_term(db, group, index),
+                Err(e) if is_unreadable(&e) => probe(db, group, index).map(|probed| probed.term),
                 found => found,
             };
             resolve_term(index, found)
@@ -534,12 +548,21 @@ fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
     read.map_err(|e| e.located(group, index))
 }
 
+/// The result of the read of a single entry.
+struct ProbedEntry {
+    term: u64,
+    record_len: usize,
+}
+
 /// Reads the term of one entry.
-fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
-    match read_entry(db, group, index)? {
-        Some(bytes) => Ok(verify_entry(group, index, &bytes)?.term),
-        None => Err(missing_entry(group, index, "none")),
-    }
+fn probe(db: &Db, group: u64, index: u64) -> Result<ProbedEntry> {
+    let Some(bytes) = read_entry(db, group, index)? else {
+        return Err(missing_entry(group, index, "none"));
+    };
+    Ok(ProbedEntry {
+        term: verify_entry(group, index, &bytes)?.term,
+        record_len: bytes.len(),
+    })
 }
 
 /// Verifies the record of an entry, and returns its fields.
@@ -603,29 +626,40 @@ fn check_last_term(group: u64, last: &LastIndex, found: u64) -> Result<()> {
     Ok(())
 }
 
-/// Extends `terms` up to index `last` without reading every entry. Terms never decrease, so a
-/// binary search finds the last entry of each term.
-fn bisect_terms(db: &Db, group: u64, mut terms: TermIndex, last: u64) -> Result<TermIndex> {
-    let term_at = |index| read_term(db, group, index);
-    while terms.last() < last {
+/// Extends `terms` up to index `last` without reading every entry, or until `budget` is spent.
+/// Terms never decrease, so a binary search finds the last entry of each term.
+fn bisect_terms(
+    db: &Db,
+    group: u64,
+    mut terms: TermIndex,
+    last: u64,
+    mut budget: SearchBudget,
+) -> Result<TermIndex> {
+    let term_at = |index, budget: &mut SearchBudget| -> Result<u64> {
+        let probed = probe(db, group, index)?;
+        budget.count_probe(probed.record_len);
+        Ok(probed.term)
+    };
+
+    while terms.last() < last && budget.allows_probe(last - terms.last()) {
         let start = terms.last() + 1;
-        let term = term_at(start)?;
+        let term = term_at(start, &mut budget)?;
         check_term(group, start, term, terms.last_term())?;
 
         // The last entry of this term lies in `low..=high`. Probe the end first, because most logs
         // have a single term.
         let mut low = start;
         let mut high = last;
-        let mut probe = last;
-        while low < high {
-            let found = term_at(probe)?;
-            check_term(group, probe, found, term)?;
+        let mut index = last;
+        while low < high && budget.allows_probe(last - low) {
+            let found = term_at(index, &mut budget)?;
+            check_term(group, index, found, term)?;
             if found == term {
-                low = probe;
+                low = index;
             } else {
-                high = probe - 1;
+                high = index - 1;
             }
-            probe = low + (high - low).div_ceil(2);
+            index = low + (high - low).div_ceil(2);
         }
 
         terms.push_run(term, low);

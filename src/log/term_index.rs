@@ -4,7 +4,9 @@
 //! contract in docs/store/contract.md), which must not need I/O. A log has one run per term, so
 //! the index stays small for logs of any length.
 
-use std::sync::Arc;
+mod runs;
+
+use self::runs::{TermRun, TermRuns};
 
 /// Returns the lowest term that an entry can have after an entry of term `previous`. Terms never
 /// decrease, and no leader has the term 0, which only the index before a new log has.
@@ -16,34 +18,26 @@ pub fn lowest_term_after(previous: u64) -> u64 {
 /// The terms at `[truncated index, last index]` as runs of equal terms.
 ///
 /// Invariants:
-/// 1. There is at least one run. The first starts at the truncated index (`first_index - 1`),
-///    whose term is kept after its entry was deleted.
+/// 1. There is at least one run. The first starts at or before the truncated index
+///    (`first_index - 1`), whose term is kept after its entry was deleted.
 /// 2. Runs start at strictly increasing indexes and have strictly increasing terms.
 /// 3. The last run ends at `last`, which is at least the truncated index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TermIndex {
-    /// Clones of the index share the runs until one of them changes a run. That is rare: most
-    /// writes append entries of the last term, which changes only `last`.
-    runs: Arc<Vec<TermRun>>,
     truncated: u64,
     last: u64,
-}
-
-/// Consecutive entries of one term. A run ends where the next one begins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct TermRun {
-    first_index: u64,
-    term: u64,
+    /// Most writes append entries of the last term, which changes only `last`.
+    runs: TermRuns,
 }
 
 impl TermIndex {
     /// Returns the terms of an empty log after index `truncated`, whose entry had `term`.
     pub fn new(truncated: u64, term: u64) -> Self {
         TermIndex {
-            runs: Arc::new(vec![TermRun {
+            runs: TermRuns::new(TermRun {
                 first_index: truncated,
                 term,
-            }]),
+            }),
             truncated,
             last: truncated,
         }
@@ -82,9 +76,7 @@ impl TermIndex {
             return Some(last_run.term);
         }
 
-        let next_run = self.runs.partition_point(|run| run.first_index <= index);
-        let run = self.runs.get(next_run.checked_sub(1)?)?;
-        Some(run.term)
+        Some(self.runs.containing(index)?.term)
     }
 
     /// Appends the term of the next entry, which must not be lower than the last one.
@@ -92,7 +84,7 @@ impl TermIndex {
         debug_assert!(term >= self.last_term());
         self.last += 1;
         if term != self.last_term() {
-            Arc::make_mut(&mut self.runs).push(TermRun {
+            self.runs.push(TermRun {
                 first_index: self.last,
                 term,
             });
@@ -118,9 +110,7 @@ impl TermIndex {
         debug_assert!((self.truncated..=self.last).contains(&last));
 
         // The first run always stays, because it has the term at the truncated index.
-        while self.runs.len() > 1 && self.runs.last().is_some_and(|run| run.first_index > last) {
-            Arc::make_mut(&mut self.runs).pop();
-        }
+        self.runs.remove_after(last);
         self.last = last.max(self.truncated);
     }
 
@@ -128,15 +118,7 @@ impl TermIndex {
     /// `[self.truncated, self.last]`.
     pub fn compact(&mut self, truncated: u64) {
         debug_assert!((self.truncated..=self.last).contains(&truncated));
-        let runs = Arc::make_mut(&mut self.runs);
-
-        // The first run ends before `truncated` if the second one begins at or before that index.
-        while runs.get(1).is_some_and(|run| run.first_index <= truncated) {
-            runs.remove(0);
-        }
-        if let Some(first) = runs.first_mut() {
-            first.first_index = truncated;
-        }
+        self.runs.free_before(truncated);
         self.truncated = truncated;
     }
 
@@ -221,6 +203,30 @@ mod tests {
         index.push(3);
         assert_eq!(index.term(5), Some(3));
         assert_eq!(index.runs(), 1);
+    }
+
+    /// Each entry has a term of its own, so the runs fill several chunks. The cuts lie within
+    /// chunks and at their bounds.
+    #[test]
+    fn cuts_of_many_terms_keep_the_others_and_free_the_runs() {
+        let original = index_of((0, 0), &Vec::from_iter(1..=1000));
+        let cuts = [0, 1, 255, 256, 257, 511, 512, 767, 768, 999, 1000];
+
+        for truncated in cuts {
+            for last in cuts.into_iter().filter(|last| *last >= truncated) {
+                let mut index = original.clone();
+                index.compact(truncated);
+                index.truncate_suffix(last);
+                assert!((index.runs() as u64) <= last - truncated + 256);
+                index.push(2000);
+
+                for i in 0..=last {
+                    assert_eq!(index.term(i), (i >= truncated).then_some(i));
+                }
+                assert_eq!(index.term(last + 1), Some(2000));
+            }
+        }
+        assert!((0..=1000).all(|i| original.term(i) == Some(i)));
     }
 
     /// Random truncations, compactions and appends give the same terms as in a plain list.

@@ -42,6 +42,7 @@ mod indexes;
 mod limits;
 mod log_scripts;
 mod manifest;
+mod many_terms;
 mod metadata;
 #[cfg(feature = "metrics")]
 mod metrics;
