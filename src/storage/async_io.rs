@@ -19,7 +19,8 @@ impl RaftMachineStorage {
     /// Starts one atomic write of several parts.
     #[inline]
     pub fn batch(&self) -> Batch<'_> {
-        Batch::new(&self.group.log, &self.group.has_producer)
+        let group = &self.group;
+        Batch::new(&group.log, &group.has_producer, &group.external_index)
     }
 
     /// Submits the write of [`write_ready`](Self::write_ready) and returns without waiting for

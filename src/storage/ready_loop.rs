@@ -1,7 +1,7 @@
 //! The calls of a group that every Ready loop needs.
 
 use raft::Ready;
-use raft::eraftpb::{ConfState, SnapshotMetadata};
+use raft::eraftpb::ConfState;
 
 use super::RaftMachineStorage;
 #[cfg(doc)]
@@ -97,7 +97,8 @@ impl RaftMachineStorage {
     /// call also records `index` as applied and committed, together with this configuration.
     ///
     /// Pass the last result of [`apply_conf_change`](crate::apply_conf_change), because
-    /// [`conf_state`](Self::conf_state) can be older.
+    /// [`conf_state`](Self::conf_state) can be older. [`Batch::create_snapshot`] shares its sync
+    /// with other groups.
     ///
     /// # Errors
     /// Nothing was written after these errors:
@@ -109,19 +110,9 @@ impl RaftMachineStorage {
     /// - [`ErrorKind::Io`]: the file could not be written.
     #[doc(alias = "set_conf_state")]
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
-        let term = self.group.log.state(|state| state.term_for_snapshot(index));
-        let term = term.inspect_err(|error| {
-            log::debug!("group {}: refused a snapshot: {error}", self.group_id());
-        })?;
-
-        let mut metadata = SnapshotMetadata::default();
-        metadata.index = index;
-        metadata.term = term;
-        metadata.set_conf_state(conf_state.clone());
-
-        // Large data is written to a file here. Small data goes into the snapshot record.
-        let snapshot = self.group.log.stage_incoming(&metadata, data)?;
-        self.store_own(snapshot)
+        self.batch()
+            .create_snapshot(index, conf_state, data)
+            .write()
     }
 
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.

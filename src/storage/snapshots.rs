@@ -10,7 +10,7 @@ use super::{RaftMachineStorage, SnapshotPayload};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
-use crate::log::batch::request::{IncomingSnapshot, Write};
+use crate::log::batch::request::Write;
 use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
 
 /// # Snapshots
@@ -57,9 +57,7 @@ impl RaftMachineStorage {
     /// was staged for another store or group, or with another term than the log's. A refused file
     /// is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
-        self.group.log.check_staged(&staged)?;
-        let snapshot = IncomingSnapshot::staged(staged);
-        self.store_own(snapshot)
+        self.batch().create_snapshot_from(staged).write()
     }
 
     /// Deletes the stored snapshot if it has this index, which frees its disk space. Does nothing
@@ -119,27 +117,6 @@ impl RaftMachineStorage {
             .log
             .trusts_conf_states
             .store(true, Ordering::Relaxed);
-    }
-
-    /// Stores a snapshot of this node's own state. Unlike a received snapshot, it keeps the log.
-    ///
-    /// Logs a warning if the snapshot covers a configuration change but still has the old members.
-    pub(super) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
-        let log = &self.group.log;
-        let record = &snapshot.record;
-
-        let external = self.group.external_index.load(Ordering::Relaxed);
-        if record.index < external {
-            let reason = format!(
-                "the external data has already reached index {external}, so it is not the state at \
-                 {}; call set_applied_and_conf_state instead",
-                record.index
-            );
-            return Err(Error::invalid("index", reason));
-        }
-
-        log.warn_of_unchanged_members(record.index, &record.conf_state);
-        log.submit_and_wait(Write::creating(snapshot))
     }
 
     /// Returns a handle that gives raft-rs a small [reference](crate::SnapshotReference) instead of

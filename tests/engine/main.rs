@@ -22,6 +22,7 @@ mod shards;
 mod async_fetch;
 mod backpressure;
 mod backup;
+mod batched_snapshots;
 mod bounds;
 mod checksums;
 mod compression;

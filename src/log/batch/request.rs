@@ -124,8 +124,9 @@ impl<'a> Write<'a> {
 
     /// Returns whether the write may be published in memory before it is durable.
     ///
-    /// That is safe if it has only metadata, keys of the application and a compaction. The first
-    /// two are not kept in memory, and raft never acknowledges a compaction to another node.
+    /// That is safe if it has only metadata, keys of the application, a created snapshot and a
+    /// compaction. The first two are not kept in memory, and raft acknowledges neither of the
+    /// others to another node.
     #[inline]
     pub(crate) fn may_be_visible_early(&self) -> bool {
         let Some(RareParts {
@@ -135,7 +136,7 @@ impl<'a> Write<'a> {
             rewind: None,
             conf_state: None,
             applied: None,
-            create: None,
+            create: _,
             discard: None,
             compact: _,
             initialize: None,
