@@ -204,27 +204,3 @@ fn idle_node_notices_that_another_program_has_filled_its_disk() {
         until_blocking("free space", || (!is_full_after_tick()).then_some(()));
     });
 }
-
-/// Prints the CPU time that a tick takes on each node, with its share of the heartbeats.
-#[test]
-#[ignore = "a measurement for a release build"]
-fn cpu_time_of_idle_ticks() {
-    let thread_cpu_ns = || -> u64 {
-        // The kernel updates the figure when the thread yields.
-        std::thread::yield_now();
-        let figures = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-        figures.split(' ').next().unwrap().parse().unwrap()
-    };
-
-    for (count, voters) in [(1, 1), (1000, 1), (1, 3), (1000, 3)] {
-        let mut groups = Groups::<Ballast>::new(count, voters);
-        let ticks = 400_000 / count;
-
-        let start_ns = thread_cpu_ns();
-        groups.run(ticks as usize);
-        let tick_ns = (thread_cpu_ns() - start_ns) / (ticks * count * voters);
-
-        println!("{count} groups of {voters}: {tick_ns} ns per node and tick");
-        groups.assert_first_members_lead();
-    }
-}

@@ -34,8 +34,7 @@ pub const CASES: &[Case] = &[
         once(|| {
             let mut batch = store.batch();
             for group in &groups {
-                group.create_snapshot(index(9), &members(), &data)?;
-                let part = group.batch();
+                let part = group.batch().create_snapshot(index(9), &members(), &data);
                 batch = batch.push(part.compact(index(10)));
             }
             Ok(batch.write()?)

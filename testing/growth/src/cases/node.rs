@@ -87,6 +87,14 @@ pub const CASES: &[Case] = &[
         }
         mean(20, |_| nodes.iter_mut().try_for_each(tick))
     }),
+    case(
+        "N ticks of each member of an idle group of three",
+        1000,
+        |run| {
+            let mut cluster = Cluster::new(run)?;
+            once(|| (0..run.n).try_for_each(|_| cluster.tick()))
+        },
+    ),
     case("snapshot of N rows", 2000, |run| {
         let mut node = node_after_commands(run, Rows(put_row))?;
         once(|| create_snapshot(&mut node))

@@ -124,6 +124,12 @@ impl Cluster {
         self.0.get_mut(id as usize - 1).context("unknown node")
     }
 
+    /// Ticks each member, and delivers the heartbeats that are due.
+    pub fn tick(&mut self) -> Result<()> {
+        self.0.iter_mut().for_each(DurableNode::tick);
+        self.finish(0)
+    }
+
     /// Delivers envelopes until there is none, and fails unless `requests` requests succeed.
     pub fn finish(&mut self, requests: u64) -> Result<()> {
         let mut successes = 0;
