@@ -446,7 +446,7 @@ pub enum Reason {
     /// A snapshot has index or term 0, an index that is too large for entries to follow it, or
     /// a term that contradicts the log.
     #[error(
-        "invalid snapshot at index {index}, term {term}; found a new group with bootstrap, or store the applied state of this log with create_snapshot"
+        "invalid snapshot at index {index}, term {term}, which is out of range or contradicts the terms of the log; found a new group with bootstrap, or store the applied state of this log with create_snapshot"
     )]
     InvalidSnapshot {
         /// The snapshot's index.

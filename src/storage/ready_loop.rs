@@ -119,7 +119,8 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: the snapshot is corrupt. [`ErrorKind::Io`]: reading failed.
-    /// [`ErrorKind::Failed`]: a write of the snapshot has failed.
+    /// [`ErrorKind::Failed`]: a write of the snapshot has failed. [`ErrorKind::GroupDestroyed`]:
+    /// the group was destroyed.
     pub fn open_snapshot(&self) -> Result<Option<SnapshotReader>> {
         self.group.log.open_snapshot()
     }

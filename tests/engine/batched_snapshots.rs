@@ -113,3 +113,38 @@ fn unsynced_write_refuses_to_create_a_snapshot() {
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert_eq!(group.snapshot_metadata(), None);
 }
+
+/// Regression: the skip deleted the created snapshot, and the write succeeded.
+#[test]
+fn batch_that_replaces_the_log_refuses_to_create_a_snapshot() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::create(&dir, small_files()).unwrap();
+    let group = group_with_log(&store, 1);
+    let new_group = store.group(2).unwrap();
+    let members = conf_state(&[1]);
+    let received = snapshot(20, 2, &[1], noise(LARGE));
+    let staged = |group: &RaftMachineStorage, index, term| {
+        let file = group.stage_snapshot(index, term, &members).unwrap();
+        file.finish().unwrap()
+    };
+
+    let skip = group.batch().skip_to(received.get_metadata());
+    let install = group.batch().apply_snapshot(&received);
+    let bootstrap = new_group.batch().bootstrap_without_snapshot(([1], []));
+    for batch in [
+        skip.create_snapshot_from(staged(&group, 20, 2)),
+        install.create_snapshot_from(staged(&group, 20, 2)),
+        bootstrap.create_snapshot_from(staged(&new_group, 1, 1)),
+    ] {
+        assert_eq!(batch.write().unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
+
+    assert!(snapshot_files(dir.path()).is_empty());
+    assert_eq!(group.log_range(), 1..10);
+
+    // The remedy of the error.
+    let skip = group.batch().skip_to(received.get_metadata());
+    let create = group.batch().create_snapshot_from(staged(&group, 20, 2));
+    store.batch().push(skip).push(create).write().unwrap();
+    assert_eq!(group.snapshot(0, 1).unwrap(), snapshot(20, 2, &[1], ""));
+}

@@ -58,8 +58,8 @@ impl Write<'_> {
         let has_bulk_entries =
             are_bulk(&self.entries) || rare_parts.runs.iter().any(|run| are_bulk(run));
         let has_bulk_snapshot = rare_parts
-            .snapshots()
-            .any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
+            .snapshot()
+            .is_some_and(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
 
         // An installed snapshot deletes the old log, so entries in the same write may use the disk
         // space that the store keeps free for snapshots.
@@ -93,7 +93,7 @@ impl RareParts<'_> {
         for run in &self.runs {
             len += entries_len(run);
         }
-        for snapshot in self.snapshots() {
+        if let Some(snapshot) = self.snapshot() {
             len += snapshot.record.data.len() + PUT_OVERHEAD_BYTES;
         }
         for (name, value) in &self.metadata {

@@ -1,5 +1,7 @@
 //! Turns the parts of a write into one batch of changes, and decides whether it needs a sync.
 
+use std::sync::Arc;
+
 use super::buffer::WriteBuffer;
 use super::checks::{check_keeps_acknowledged, has_same_term_and_vote, may_shorten_log};
 use super::draft::Draft;
@@ -63,12 +65,14 @@ impl<'a> WriteEncoder<'a> {
         // overwritten.
         let changes_group = draft.next != *state || draft.unchanged_up_to != state.last_index();
 
+        let new_snapshot = rare_parts.snapshot().map(|snapshot| &snapshot.record);
+
         // Metadata can be the first record of a group, which then needs its state records as well.
         let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
         if changes_group || puts_metadata {
             let next = &mut draft.next;
             next.safeguards.record_started_node(&next.conf_state);
-            let new_snapshot = rare_parts.last_snapshot().map(AsRef::as_ref);
+            let new_snapshot = new_snapshot.map(Arc::as_ref);
             put_state_records(self.db, draft.changes, group, state, next, new_snapshot)?;
         }
 
@@ -89,7 +93,7 @@ impl<'a> WriteEncoder<'a> {
             next: draft.next,
             appended: draft.appended,
             installs_snapshot: draft.installs_snapshot,
-            new_snapshot: rare_parts.last_snapshot().cloned(),
+            new_snapshot: new_snapshot.cloned(),
         };
         let effect = Effect {
             unchanged_up_to: draft.unchanged_up_to,
@@ -158,7 +162,9 @@ fn check_as_a_whole(
     }
 
     // A snapshot file is gone if its group was destroyed after the file was written.
-    for file in rare_parts.snapshots().flat_map(|snapshot| &snapshot.file) {
+    if let Some(snapshot) = rare_parts.snapshot()
+        && let Some(file) = &snapshot.file
+    {
         file.check_present()?;
     }
     Ok(())

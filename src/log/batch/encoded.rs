@@ -47,7 +47,7 @@ pub(crate) struct Replacement {
     pub appended: AppendedRuns,
     /// Whether the write installs a snapshot, which deletes all earlier entries.
     pub installs_snapshot: bool,
-    /// The record of the write's last snapshot, whose data `next` lacks.
+    /// The record of the write's snapshot, whose data `next` lacks.
     pub new_snapshot: Option<Arc<SnapshotRecord>>,
 }
 

@@ -69,14 +69,9 @@ pub(crate) struct RareParts<'a> {
 }
 
 impl RareParts<'_> {
-    /// Returns the snapshots to install and to create, in this order.
-    pub(super) fn snapshots(&self) -> impl Iterator<Item = &IncomingSnapshot> {
-        self.install.iter().chain(&self.create).map(Box::as_ref)
-    }
-
-    /// Returns the record of the snapshot that takes effect last.
-    pub(super) fn last_snapshot(&self) -> Option<&Arc<SnapshotRecord>> {
-        self.snapshots().last().map(|snapshot| &snapshot.record)
+    /// Returns the snapshot to install or to create. No write has both.
+    pub(super) fn snapshot(&self) -> Option<&IncomingSnapshot> {
+        self.install.as_deref().or(self.create.as_deref())
     }
 
     /// Returns whether the write changes rows or metadata.

@@ -18,7 +18,7 @@ use crate::log::group_state::GroupState;
 /// Adds the state records that differ from `old` to the changes, and deletes the record of a
 /// discarded snapshot. A new group gets its random creation id here, and all state records.
 ///
-/// `new_snapshot` is the record of the write's last snapshot, whose data `next` lacks.
+/// `new_snapshot` is the record of the write's snapshot, whose data `next` lacks.
 pub(super) fn put_state_records(
     db: &Db,
     changes: &mut BatchEncoder,
