@@ -138,7 +138,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
         self.recheck.read_if_due(parts);
         self.after_full_disk.resume(parts);
 
-        if Instant::now() >= self.capacity_due_at {
+        if parts.space.is_recent_in_use() && Instant::now() >= self.capacity_due_at {
             parts.space.update_capacity();
             self.capacity_due_at = Instant::now() + CAPACITY_INTERVAL;
         }

@@ -3,7 +3,7 @@
 //! The store measures whenever its writes have used up the window, and in each round of the
 //! reclaimer. All its groups share these results, so the cost does not depend on their number.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::rule::{BulkWrite, Purpose, needed_bytes};
 use super::{PermanentReservations, Space};
@@ -18,7 +18,7 @@ pub struct RecentSpace {
     /// The size of the current SST files of the application's column families.
     pub application_bytes: u64,
     /// [`DiskUsage::capacity_bytes`](crate::DiskUsage::capacity_bytes). The store updates it only
-    /// every ten seconds, and it is `u64::MAX` for about a second after the open.
+    /// every ten seconds, and it is `u64::MAX` for up to a second after the first call.
     pub capacity_bytes: u64,
 }
 
@@ -27,6 +27,8 @@ pub(super) struct Recent {
     pub proposal_bytes: AtomicU64,
     pub application_bytes: AtomicU64,
     pub capacity_bytes: AtomicU64,
+    /// Whether anybody has asked for the results. Otherwise no files are listed for them.
+    is_in_use: AtomicBool,
 }
 
 impl Default for Recent {
@@ -35,6 +37,7 @@ impl Default for Recent {
             proposal_bytes: AtomicU64::new(0),
             application_bytes: AtomicU64::new(0),
             capacity_bytes: AtomicU64::new(u64::MAX),
+            is_in_use: AtomicBool::new(false),
         }
     }
 }
@@ -44,11 +47,21 @@ impl Space {
     #[inline]
     pub(crate) fn recent(&self) -> RecentSpace {
         let recent = &self.recent;
+        if !self.is_recent_in_use() {
+            recent.is_in_use.store(true, Ordering::Relaxed);
+        }
+
         RecentSpace {
             proposal_bytes: recent.proposal_bytes.load(Ordering::Relaxed),
             application_bytes: recent.application_bytes.load(Ordering::Relaxed),
             capacity_bytes: recent.capacity_bytes.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns whether [`recent`](Self::recent) has been called.
+    #[inline]
+    pub(crate) fn is_recent_in_use(&self) -> bool {
+        self.recent.is_in_use.load(Ordering::Relaxed)
     }
 
     /// Measures the capacity for [`recent`](Self::recent). Keeps the former value after an error,
