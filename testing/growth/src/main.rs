@@ -4,6 +4,7 @@
 //! A new measurement is one [`Case`] in a table of [`cases`]. Each run of it gets a new directory,
 //! and its set-up is not timed.
 
+mod case;
 mod cases;
 mod clock;
 mod run;
@@ -16,7 +17,8 @@ use clap::{Parser, value_parser};
 use raft_rocks_testkit::results::{Results, Spread};
 use raft_rocks_testkit::{memory_dir, report};
 
-use crate::cases::{Case, TABLES};
+use crate::case::Case;
+use crate::cases::TABLES;
 use crate::run::Run;
 
 const SETTING: &str = "CPU time of all threads in microseconds. The last column is the growth \

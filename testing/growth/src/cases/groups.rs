@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use raft_rocks::RaftStore;
 
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{mean, once, repeated};
 use crate::run::{Run, entries, index, members, noise};
 

@@ -6,7 +6,7 @@ use anyhow::Result;
 use raft_rocks::raft::{RawNode, Storage};
 use raft_rocks::{RaftMachineStorage, StateIndex, VerifyOnOpen, raft_config};
 
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{mean, once, repeated};
 use crate::run::{Run, entries, entry, hard_state, index, members, options};
 

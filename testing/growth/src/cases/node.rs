@@ -10,7 +10,7 @@ use raft_rocks_node::{Context, DurableNode, Envelope, StateMachine};
 use raft_rocks_testkit::envelope::Wire;
 
 use self::cluster::{Blank, Cluster, NAME, Rows, apply, config, finish, leader, propose, put_row};
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{mean, once, refusal, repeated};
 use crate::run::{ROWS, Run, VALUE_LEN, entries, index, key};
 

@@ -11,7 +11,7 @@ use openraft::{
 };
 use raft_rocks_openraft::LogStorage;
 
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{mean, once, repeated};
 use crate::run::{Run, VALUE_LEN, noise};
 

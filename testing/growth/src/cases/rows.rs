@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use raft_rocks::{RaftMachineStorage, Row};
 
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{mean, once, refusal, repeated};
 use crate::run::{ROWS, Run, VALUE_LEN, key, noise, put_rows};
 

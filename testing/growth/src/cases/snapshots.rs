@@ -7,7 +7,7 @@ use raft_rocks::raft::Storage;
 use raft_rocks::raft::eraftpb::Snapshot;
 use raft_rocks::{RaftMachineStorage, RaftStore};
 
-use super::{Case, case};
+use crate::case::{Case, case};
 use crate::clock::{once, repeated};
 use crate::run::{Run, index, members, noise};
 
