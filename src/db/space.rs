@@ -39,6 +39,7 @@ pub(crate) mod deleter;
 pub(crate) mod disk;
 pub(crate) mod files;
 mod gate;
+mod measurements;
 pub(crate) mod recent;
 pub(crate) mod reserve;
 pub(crate) mod rule;
