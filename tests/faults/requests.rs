@@ -79,6 +79,7 @@ fn kernel_syncs_the_wal_before_an_append_returns() {
 ///
 /// Regression: parts of 32 KiB limited the store to 24 MiB/s on a disk with 1 ms per request.
 #[test]
+#[cfg_attr(rocksdb_10, ignore = "these versions lack sync_file_range")]
 fn flush_waits_for_the_disk_about_once_per_mib() {
     let calls = calls_of(test_name!(), |dir| {
         let options = StoreOptions::default().with_column_families(["rows"]);
