@@ -322,7 +322,7 @@ impl Space {
     fn take_from_window(&self, bytes: u64) -> bool {
         let take = |window: u64| window.checked_sub(bytes);
         self.window
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, take)
             .is_ok()
     }
 

@@ -28,7 +28,7 @@ pub(crate) mod timer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{FairMutex, FairMutexGuard};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use self::keeper::WalKeeper;
@@ -64,12 +64,15 @@ pub(crate) struct Wal {
     keeper: Arc<dyn WalKeeper>,
     write_options: WriteOptions,
     /// The buffer in which batches are joined into one write. The [`Writer`] is the holder of this
-    /// lock.
-    join_buffer: Mutex<Vec<u8>>,
+    /// lock. It is fair, so that a loop of writes cannot starve the background work.
+    join_buffer: FairMutex<Vec<u8>>,
     /// Held during a sync and, if the sync fails, until the handle is poisoned. RocksDB 11.8 also
     /// runs one sync at a time, but without this lock a waiting sync could retry a failed sync of
     /// the directory and report success (`DBImpl::SyncWalImpl`).
-    syncing: Mutex<()>,
+    ///
+    /// It is fair, because a move of entries syncs after each of its steps, and could otherwise
+    /// overtake a waiting append several times.
+    syncing: FairMutex<()>,
     /// The bytes written since the open.
     written_bytes: AtomicU64,
     /// The successful syncs since the open.
@@ -85,7 +88,7 @@ pub(crate) struct Wal {
 /// The exclusive right to write, to switch the WAL, and to drop an SST file.
 pub(crate) struct Writer<'a> {
     wal: &'a Wal,
-    buffer: MutexGuard<'a, Vec<u8>>,
+    buffer: FairMutexGuard<'a, Vec<u8>>,
 }
 
 impl<'a> Writer<'a> {
@@ -148,8 +151,8 @@ impl Wal {
             health: Arc::clone(health),
             keeper,
             write_options: WriteOptions::default(),
-            join_buffer: Mutex::default(),
-            syncing: Mutex::default(),
+            join_buffer: FairMutex::default(),
+            syncing: FairMutex::default(),
             written_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
             write_timer: CallTimer::default(),
@@ -173,10 +176,10 @@ impl Wal {
     /// # Errors
     /// As [`Wal::check_poison`] and [`Writer::write`], or the marker cannot be written.
     pub(crate) fn sync(&self) -> Result<()> {
-        let syncing = self.syncing.lock();
+        let _syncing = self.syncing.lock();
         self.check_poison()?;
         let _busy = WAL_ACTIVITY.begin_sync();
-        let timed = self.sync_timer.start();
+        let _timed = self.sync_timer.start();
 
         // Read the position first. The sync may miss writes that arrive while it runs, so the
         // marker and the keeper must not cover them.
@@ -190,11 +193,6 @@ impl Wal {
             marker.record(position).map_err(|e| self.fail(e))?;
         }
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        drop(timed);
-
-        // Hand the lock directly to the next waiting thread. A move of entries syncs after each of
-        // its steps, and could otherwise overtake a waiting append several times.
-        MutexGuard::unlock_fair(syncing);
         Ok(())
     }
 

@@ -74,9 +74,9 @@ impl PutTag {
     /// Encodes a put up to the end of its key. The key must be shorter than 4 GiB.
     #[inline]
     pub(crate) fn with_key(&self, key: &[u8]) -> PutKey {
-        let mut bytes = SmallVec::from_slice(&self.0);
+        let mut bytes = SmallVec::from(self.0.as_slice());
         for_varint(key.len() as u64, |byte| bytes.push(byte));
-        bytes.extend_from_slice(key);
+        bytes.extend(key);
         PutKey(bytes)
     }
 }
@@ -84,7 +84,7 @@ impl PutTag {
 /// The start of an encoded put: the tag, the key length and the key.
 ///
 /// A write encodes this once for all its entries, and only replaces the index for each entry.
-pub(crate) struct PutKey(SmallVec<[u8; 64]>);
+pub(crate) struct PutKey(SmallVec<u8, 64>);
 
 impl PutKey {
     /// Returns the position in a put at which its key ends. Call this only for the key of an entry,
@@ -163,11 +163,11 @@ pub(crate) enum EntryOp {
     Close,
 }
 
-type EntryChanges = SmallVec<[EntryChange; 1]>;
+type EntryChanges = SmallVec<EntryChange, 1>;
 
 /// Three changes need no allocation: most writes change only the last index, the hard state and the
 /// uncommit index.
-type StateChanges = SmallVec<[(u64, StateChange); 3]>;
+type StateChanges = SmallVec<(u64, StateChange), 3>;
 
 /// A builder of the encoded changes of one atomic write.
 ///
@@ -356,9 +356,9 @@ impl BatchEncoder {
 
 /// Returns the heap memory of a list in bytes, which is 0 while its items are stored inline.
 #[inline]
-fn heap_bytes<A: smallvec::Array>(list: &SmallVec<A>) -> usize {
+fn heap_bytes<T, const INLINE: usize>(list: &SmallVec<T, INLINE>) -> usize {
     if list.spilled() {
-        list.capacity() * size_of::<A::Item>()
+        list.capacity() * size_of::<T>()
     } else {
         0
     }

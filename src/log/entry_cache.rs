@@ -36,7 +36,7 @@ pub(crate) const NO_PINNED_INDEX: u64 = u64::MAX;
 
 /// The byte range of each entry in an encoded write. A single range needs no allocation: most
 /// appends of a store with many groups have one entry.
-pub(crate) type ByteRanges = SmallVec<[Range<usize>; 1]>;
+pub(crate) type ByteRanges = SmallVec<Range<usize>, 1>;
 
 /// Consecutive entries of one write.
 #[derive(Clone, Debug)]

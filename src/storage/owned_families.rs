@@ -11,7 +11,7 @@ mod ranges;
 use std::fmt;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use super::{Batch, RaftMachineStorage, StoreInner};
 use crate::commit::demand::SyncNeed;
@@ -63,7 +63,7 @@ pub struct OwnedFamilies {
     names: Vec<String>,
     empty_ranges: EmptyRangeCache,
     /// Serializes the writes, because each reads the keys of the ranges that it deletes.
-    writer: Mutex<()>,
+    writer: FairMutex<()>,
 }
 
 /// # Column families of a group
@@ -94,7 +94,7 @@ impl RaftMachineStorage {
         let families = OwnedFamilies {
             storage: self.clone(),
             empty_ranges: EmptyRangeCache::new(&names),
-            writer: Mutex::default(),
+            writer: FairMutex::default(),
             names,
         };
 

@@ -41,9 +41,9 @@ struct ScriptBytes(Vec<u8>);
 
 impl ScriptBytes {
     fn from_hex(text: &str) -> Self {
-        let digits = text.trim().as_bytes().chunks_exact(2);
-        let byte = |pair| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
-        ScriptBytes(digits.map(byte).collect())
+        let (pairs, _) = text.trim().as_bytes().as_chunks();
+        let byte = |pair: &[u8; 2]| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
+        ScriptBytes(pairs.iter().map(byte).collect())
     }
 
     fn check(&self, counts: &Counts) -> Result<(), TestCaseError> {

@@ -243,10 +243,8 @@ impl Setup {
 
     fn read_acknowledged(&self) -> Vec<u64> {
         let bytes = std::fs::read(&self.acknowledged).unwrap();
-        let slots = bytes.chunks_exact(8);
-        slots
-            .map(|slot| u64::from_le_bytes(slot.try_into().unwrap()))
-            .collect()
+        let (slots, _) = bytes.as_chunks();
+        slots.iter().copied().map(u64::from_le_bytes).collect()
     }
 
     fn write_acknowledged(&self, done: &[u64]) {

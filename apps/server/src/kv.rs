@@ -58,7 +58,7 @@ impl Write {
 /// Returns the command for `writes`.
 pub fn encode(writes: &[Write]) -> Vec<u8> {
     // Only a sequence of unknown length can fail, and the runtime refuses an empty command.
-    postcard::to_stdvec(writes).unwrap_or_default()
+    postcard::to_vec(writes).unwrap_or_default()
 }
 
 fn decode(command: &[u8]) -> Result<Vec<Write>, String> {

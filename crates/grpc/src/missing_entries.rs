@@ -86,6 +86,7 @@ struct Supplier<'a> {
 impl Supplier<'_> {
     /// Fetches the first of the corrupt entries and as many of the following ones as fit in a
     /// response, and removes their indexes from `corrupt`.
+    #[expect(clippy::result_large_err, reason = "the call waits for the network")]
     async fn fetch(
         &mut self,
         tls: Option<&Tls>,

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 /// Returns 16 random bytes from the operating system.
 pub(crate) fn random_id() -> Result<[u8; 16]> {
     let mut id = [0; 16];
-    getrandom::getrandom(&mut id).map_err(|error| Error::io("read random bytes", error.into()))?;
+    getrandom::fill(&mut id).map_err(|error| Error::io("read random bytes", error.into()))?;
     Ok(id)
 }
 

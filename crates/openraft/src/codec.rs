@@ -163,16 +163,10 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        postcard::to_stdvec(entry).map_err(io::Error::other)
+        postcard::to_vec(entry).map_err(io::Error::other)
     }
 
     fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        match postcard::take_from_bytes(bytes).map_err(io::Error::other)? {
-            (value, []) => Ok(value),
-            (_, rest) => Err(io::Error::other(format!(
-                "{} bytes remain after the value",
-                rest.len()
-            ))),
-        }
+        postcard::from_bytes_exact(bytes).map_err(io::Error::other)
     }
 }

@@ -1,4 +1,5 @@
 //! The storage traits of openraft 0.9.
+#![expect(clippy::result_large_err, reason = "the error is that of openraft")]
 
 use std::fmt::Debug;
 use std::io;

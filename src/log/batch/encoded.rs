@@ -84,7 +84,7 @@ impl Effect {
 }
 
 /// The runs of one part, in order. Most parts have a single one.
-pub(super) type AppendedRuns = SmallVec<[AppendedRun; 1]>;
+pub(super) type AppendedRuns = SmallVec<AppendedRun, 1>;
 
 /// A run of consecutive entries that a write appends.
 #[derive(PartialEq)]

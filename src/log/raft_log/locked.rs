@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 use smallvec::SmallVec;
 
 use super::memory::{AcceptedWrite, LogMemory};
@@ -31,7 +31,7 @@ use crate::log::group_state::GroupState;
 use crate::snapshots::SnapshotDir;
 
 /// A list with an item for each group or part, which needs no allocation in a write of one group.
-type List<T> = SmallVec<[T; 1]>;
+type List<T> = SmallVec<T, 1>;
 
 /// The locked groups of a write, and its effects on them. Dropping it unlocks the groups.
 ///
@@ -50,7 +50,7 @@ pub(super) struct LockedWrite<'a> {
 /// An open group that the write changes.
 struct LockedGroup<'a> {
     log: &'a RaftLog,
-    writer: MutexGuard<'a, ExtensionKeys>,
+    writer: FairMutexGuard<'a, ExtensionKeys>,
     /// The position in [`LockedWrite::parts`] of the latest part that changes this group.
     latest_part: Option<usize>,
     is_destroyed: bool,

@@ -55,7 +55,7 @@ impl OwnMember {
 /// Returns 128 random bits as hexadecimal digits.
 pub(crate) fn random_id() -> Result<String> {
     let mut bytes = [0; 16];
-    getrandom::getrandom(&mut bytes)
+    getrandom::fill(&mut bytes)
         .map_err(|error| Error::failed(format!("cannot draw a random id: {error}")))?;
     Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
 }

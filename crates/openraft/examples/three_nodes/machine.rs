@@ -118,8 +118,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
         let mut state = self.0.lock();
-        let data = postcard::to_stdvec(&state.pairs)
-            .map_err(|e| StorageIOError::write_snapshot(None, &e))?;
+        let data =
+            postcard::to_vec(&state.pairs).map_err(|e| StorageIOError::write_snapshot(None, &e))?;
         let index = state.applied.map_or(0, |log_id| log_id.index);
         let meta = SnapshotMeta {
             last_log_id: state.applied,

@@ -270,13 +270,12 @@ fn conf_state_in(bytes: &[u8], key: &str) -> Result<ConfState> {
 
 fn unhex(text: &str) -> Result<Vec<u8>> {
     let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits
-        .filter(|digits| digits.len() % 2 == 0)
-        .context("a key must consist of pairs of hexadecimal digits")?;
+    let Some((pairs, [])) = digits.as_deref().map(<[u32]>::as_chunks) else {
+        bail!("a key must consist of pairs of hexadecimal digits");
+    };
 
-    let pairs = digits.chunks_exact(2).map(|pair| match pair {
-        [high, low] => u8::try_from(high * 16 + low),
-        _ => Ok(0),
-    });
-    Ok(pairs.collect::<Result<_, _>>()?)
+    let bytes = pairs
+        .iter()
+        .map(|[high, low]| u8::try_from(high * 16 + low));
+    Ok(bytes.collect::<Result<_, _>>()?)
 }
