@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
-use raft_rocks::BulkWrite;
+use raft_rocks::{BulkWrite, RaftStore};
 use raft_rocks_node::{DurableNode, Envelope};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{settle, until_blocking};
@@ -39,12 +39,10 @@ impl Load {
             let leader = service.group.node(1);
             let store = leader.storage().store().clone();
 
-            // The reclaimer also starts work by the real clock. Such a flush or rewrite takes space
-            // while it runs, which can be for any number of simulated ticks.
-            let no_reclaiming = store.pause_reclaiming();
-            settle(&store);
+            let no_reclaiming = pause_between_rounds(&store, command.len() as u64);
             if let Err(error) = leader.propose(command) {
                 assert!(error.is_storage_full(), "{error}");
+                println!("{error}");
                 refusals += 1;
             }
             drop(no_reclaiming);
@@ -55,6 +53,26 @@ impl Load {
         }
         refusals
     }
+}
+
+/// Pauses the reclaimer at a moment when its unfinished work does not keep a command from fitting.
+///
+/// The reclaimer also starts work by the real clock, so a pause can fall between a flush or copy and
+/// the deletion that follows it. The store completes such work here, but compacts no log.
+fn pause_between_rounds(store: &RaftStore, command_bytes: u64) -> impl Sized {
+    let pause = store.pause_reclaiming();
+    settle(store);
+    if store.would_accept(BulkWrite::Proposal, 2 * command_bytes) {
+        return pause;
+    }
+    drop(pause);
+
+    let reclaim = store.reclaim();
+    until_blocking("the reclaimer", || reclaim.is_finished().then_some(()));
+
+    let pause = store.pause_reclaiming();
+    settle(store);
+    pause
 }
 
 fn add_learner(service: &mut Service, id: u64, mbit: u64) {
