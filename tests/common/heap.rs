@@ -19,15 +19,25 @@ static ALLOCATOR: Counting = Counting;
 )]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        LIVE.set(LIVE.get() + layout.size() as isize);
-        PEAK.set(PEAK.get().max(LIVE.get()));
+        count_allocation(layout);
         unsafe { System.alloc(layout) }
+    }
+
+    // The default would write the zeros, and the tests of the limits allocate GiBs of them.
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count_allocation(layout);
+        unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         LIVE.set(LIVE.get() - layout.size() as isize);
         unsafe { System.dealloc(block, layout) }
     }
+}
+
+fn count_allocation(layout: Layout) {
+    LIVE.set(LIVE.get() + layout.size() as isize);
+    PEAK.set(PEAK.get().max(LIVE.get()));
 }
 
 /// Returns the most bytes by which the heap has grown during `calls`.
