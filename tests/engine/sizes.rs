@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use raft_rocks::ErrorKind::{Compacted, InvalidInput};
 use raft_rocks::{BulkWrite, RaftStore, StoreOptions};
-use raft_rocks_testkit::small_files;
+use raft_rocks_testkit::{small_files, until_blocking};
 
 use crate::common::{
     self, append_mib, assert_refused, compact_keeping, conf_state, entries, entry, noise, unsynced,
@@ -115,6 +115,20 @@ fn entry_bytes_measures_ranges_within_the_log() {
         assert_refused(group.entry_bytes(64..99), Compacted, "64");
         assert_refused(group.entry_bytes(99..258), InvalidInput, "257");
     }
+}
+
+/// The measurement lists the files of all groups, and only nodes have a use for it.
+#[test]
+fn recent_capacity_is_measured_only_after_the_first_question() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::create(dir.path(), small_files()).unwrap();
+    let is_measured = || store.recent_space().capacity_bytes < u64::MAX;
+
+    let reclaim = store.reclaim();
+    until_blocking("two rounds", || reclaim.is_finished().then_some(()));
+
+    assert!(!is_measured());
+    until_blocking("the capacity", || is_measured().then_some(()));
 }
 
 #[test]

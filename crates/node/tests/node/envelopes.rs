@@ -190,6 +190,17 @@ fn append_of_many_entries_without_data_is_accepted() {
     assert!(envelope.message() == Some(&message));
 }
 
+/// A list that grows by doubling would have room for 2,048 entries.
+#[test]
+fn decoded_append_has_no_room_for_further_entries() {
+    let mut message = append();
+    message.entries = (3..1028).map(|index| entry(index, 2, "")).collect();
+
+    let envelope = envelope_of(message);
+
+    assert_eq!(envelope.message().unwrap().entries.capacity(), 1025);
+}
+
 #[test]
 fn forward_has_a_limit_of_fences_but_not_of_commands() {
     let forward = Envelope::from_bytes(&seed("forward")).unwrap();

@@ -167,6 +167,22 @@ fn idle_leaders_with_a_stopped_member_make_no_system_call() {
     }
 }
 
+/// The leader checks its space for an eighth of the entries that only the stopped member needs. The
+/// store answers such a check without a measurement only below 1 MiB.
+#[test]
+fn idle_leader_that_keeps_many_bytes_for_a_stopped_member_makes_no_system_call() {
+    let mut groups = Groups::<Ballast>::new(1, 3);
+    let members = &mut groups.groups[0];
+    members.pop();
+    for _ in 0..9 {
+        members[0].propose(vec![1; 1 << 20]).unwrap();
+        settle(members);
+    }
+    groups.run(TICKS);
+
+    assert_no_system_calls(&mut groups);
+}
+
 /// A copy of the members would allocate, and so would each question to RocksDB.
 #[test]
 fn idle_tick_allocates_only_if_heartbeats_are_due() {
