@@ -1,6 +1,9 @@
 //! Stores, backups and exports that a release has written under a plain Ready loop. The test kit's
 //! module `fixtures` explains the archives.
 
+mod imports;
+mod owners;
+
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -8,7 +11,9 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_testkit::fixtures::plain_loop::{
     Database, History, Host, Location, Replica, export, family, options, read_rows,
 };
-use raft_rocks_testkit::fixtures::{End, Fixture, assert_same_contents, describe};
+use raft_rocks_testkit::fixtures::{
+    Archive, End, Fixture, Unpacked, assert_same_contents, describe,
+};
 use raft_rocks_testkit::scratch;
 
 const ONE_GROUP: &[(u64, Location)] = &[(0, Location::Rows)];
@@ -63,6 +68,18 @@ fn finish(host: Host, end: End) {
     host.close();
 }
 
+fn describe_store(dir: &Path) -> String {
+    describe(&Host::open(dir, Database::Own).store)
+}
+
+/// Opens a new copy of an archive, and asserts that its store is whole.
+fn open_whole(archive: &Archive, database: Database) -> (Unpacked, Host) {
+    let copy = archive.unpack();
+    let host = Host::open(copy.path(), database);
+    copy.assert_contents(&describe(&host.store));
+    (copy, host)
+}
+
 /// Starts all groups and writes to them. The next open must have the same contents, and start.
 fn write_on_and_reopen(host: Host, dir: &Path, database: Database) {
     for mut replica in host.start_all() {
@@ -90,9 +107,7 @@ fn test_store(name: &str, database: Database, groups: &[(u64, Location)]) {
     };
 
     fixture.test(|archive| {
-        let copy = archive.unpack();
-        let host = Host::open(copy.path(), database);
-        copy.assert_contents(&describe(&host.store));
+        let (copy, host) = open_whole(archive, database);
 
         let ids = Vec::from_iter(groups.iter().map(|(id, _)| *id));
         assert_eq!(host.store.groups().unwrap(), ids);
@@ -194,16 +209,18 @@ fn exports_are_imported_from_a_file_and_after_an_interruption() {
     let fixture = Fixture {
         name: "exports",
         write: &write_exports,
-        describe: &|dir| describe(&Host::open(dir, Database::Own).store),
+        describe: &describe_store,
     };
 
     fixture.test(|archive| {
-        let copy = archive.unpack();
+        let (copy, host) = open_whole(archive, Database::Own);
         assert_export_imports(&copy.path().join("export"));
-
-        let host = Host::open(copy.path(), Database::Own);
-        copy.assert_contents(&describe(&host.store));
         assert_eq!(host.store.groups().unwrap(), [2, 4]);
+
+        // The release of format 7 has not recorded a pending import.
+        if !archive.is_of_release("format-7") {
+            imports::assert_refused_without_import(&host, 4);
+        }
         write_on_and_reopen(host, copy.path(), Database::Own);
     });
 }

@@ -175,6 +175,11 @@ pub fn test_on_small_disks(fixture: &str, test: impl Fn(&Unpacked, &Disk)) {
 pub struct Archive(PathBuf);
 
 impl Archive {
+    /// Returns whether the archive is in the directory of this release.
+    pub fn is_of_release(&self, release: &str) -> bool {
+        self.0.starts_with(releases_dir().join(release))
+    }
+
     /// Returns a new copy of the files, as their writer has left them.
     pub fn unpack(&self) -> Unpacked {
         self.unpack_to(scratch().unwrap())
