@@ -1,6 +1,8 @@
 //! Groups of two `DurableNode`s that a release has written, with each location of the data. The
 //! test kit's module `fixtures` explains the archives.
 
+mod starts;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -13,7 +15,7 @@ use raft_rocks_node::{
     StateMachine,
 };
 use raft_rocks_testkit::fixtures::plain_loop::small_memtables;
-use raft_rocks_testkit::fixtures::{End, Fixture, describe, test_on_small_disks};
+use raft_rocks_testkit::fixtures::{End, Fixture, Unpacked, describe, test_on_small_disks};
 use raft_rocks_testkit::until_blocking;
 
 const LINES: &str = "lines";
@@ -29,6 +31,10 @@ fn command(number: u64) -> String {
         0 => "x".repeat(66 << 10),
         _ => format!("command {number}"),
     }
+}
+
+fn text_after(command_count: u64) -> String {
+    String::from_iter((0..command_count).map(|number| command(number) + "\n"))
 }
 
 /// A machine to which each command adds a line, so that a lost or repeated command shows.
@@ -207,6 +213,13 @@ fn describe_stores(stores: &[RaftMachineStorage; 2]) -> String {
     String::from_iter(stores.iter().map(|storage| describe(storage.store())))
 }
 
+/// Opens the stores of an archive, and asserts that they are whole.
+fn open_whole(copy: &Unpacked) -> [RaftMachineStorage; 2] {
+    let stores = open_stores(copy.path());
+    copy.assert_contents(&describe_stores(&stores));
+    stores
+}
+
 /// The two nodes. Node 1 leads.
 struct Pair<M: Lines>([DurableNode<M>; 2]);
 
@@ -260,6 +273,15 @@ impl<M: Lines> Pair<M> {
         });
     }
 
+    fn add_second_node(&mut self) {
+        for change in [ConfChangeType::AddLearnerNode, ConfChangeType::AddNode] {
+            let leader = &mut self.0[0];
+            let changed = leader.change_members_with_data(&[(change, 2)], MEMBERSHIP_DATA);
+            changed.unwrap();
+            self.catch_up();
+        }
+    }
+
     fn propose(&mut self, numbers: Range<u64>) {
         for number in numbers {
             let request = self.0[0].propose(command(number)).unwrap();
@@ -268,7 +290,7 @@ impl<M: Lines> Pair<M> {
     }
 
     fn assert_state(&self, command_count: u64) {
-        let expected = String::from_iter((0..command_count).map(|number| command(number) + "\n"));
+        let expected = text_after(command_count);
         for node in &self.0 {
             assert!(M::text(node) == expected, "{:?}", node.status());
             assert_eq!(node.membership_data().bytes, MEMBERSHIP_DATA);
@@ -281,20 +303,19 @@ impl<M: Lines> Pair<M> {
 }
 
 /// Node 2 joins after a compaction, so it begins with a received snapshot.
-fn write<M: Lines>(dir: &Path, end: End) {
+fn write_pair<M: Lines>(dir: &Path) -> Pair<M> {
     let mut pair = Pair::<M>::create(dir);
     pair.propose(0..20);
-
-    for change in [ConfChangeType::AddLearnerNode, ConfChangeType::AddNode] {
-        let leader = &mut pair.0[0];
-        let changed = leader.change_members_with_data(&[(change, 2)], MEMBERSHIP_DATA);
-        changed.unwrap();
-        pair.catch_up();
-    }
+    pair.add_second_node();
 
     pair.propose(20..STORED_COMMANDS);
     pair.catch_up();
     pair.assert_state(STORED_COMMANDS);
+    pair
+}
+
+fn write<M: Lines>(dir: &Path, end: End) {
+    let _running = write_pair::<M>(dir);
     end.kill_if_due();
 }
 
@@ -307,10 +328,7 @@ fn opens_and_continues<M: Lines>() {
 
     fixture.test(|archive| {
         let copy = archive.unpack();
-        let stores = open_stores(copy.path());
-        copy.assert_contents(&describe_stores(&stores));
-
-        let mut pair = Pair::<M>::restart(copy.path(), stores);
+        let mut pair = Pair::<M>::restart(copy.path(), open_whole(&copy));
         pair.catch_up();
         pair.assert_state(STORED_COMMANDS);
         pair.propose(STORED_COMMANDS..40);
@@ -325,10 +343,7 @@ fn opens_and_continues<M: Lines>() {
 fn opens_on_a_full_disk<M: Lines>() {
     test_on_small_disks(M::FIXTURE, |copy, disk| {
         disk.fill();
-        let stores = open_stores(copy.path());
-        copy.assert_contents(&describe_stores(&stores));
-
-        let mut pair = Pair::<M>::restart(copy.path(), stores);
+        let mut pair = Pair::<M>::restart(copy.path(), open_whole(copy));
         pair.catch_up();
         pair.assert_state(STORED_COMMANDS);
     });
