@@ -1,6 +1,8 @@
 //! Logs that a release has written through each version of openraft, and that both versions must
 //! read. The test kit's module `fixtures` explains the archives.
 
+mod codecs;
+
 use std::ops::Range;
 use std::path::Path;
 
@@ -53,8 +55,12 @@ fn written() -> State {
     }
 }
 
+fn open_store(dir: &Path) -> RaftStore {
+    RaftStore::open(dir.join("log"), small_memtables()).unwrap()
+}
+
 fn describe_log(dir: &Path) -> String {
-    describe(&RaftStore::open(dir.join("log"), small_memtables()).unwrap())
+    describe(&open_store(dir))
 }
 
 async fn write_on_and_reopen<L: Log>(dir: &Path) {
