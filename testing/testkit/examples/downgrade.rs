@@ -4,14 +4,13 @@
 //! `downgrade DIR own|borrowed closed|killed STEP...` opens or creates the store in `DIR`, and
 //! compares its contents with those at the end of the previous run. It then makes each
 //! [step](make_step) in all groups, and ends by a close or by SIGKILL. Each failure is a panic.
-//! The variable `SNAPSHOT_DIR` sets the option of that name for an existing store.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
     reason = "a test may stop"
 )]
 
-// The test kit of the release lacks these modules.
+// The test kit of the release has its own version of these modules, and both builds need the same.
 #[path = "../src/fixtures/contents.rs"]
 mod contents;
 #[path = "../src/fixtures/plain_loop.rs"]
@@ -23,7 +22,7 @@ mod contents;
 mod plain_loop;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::sys::signal::{Signal, raise};
 use raft_rocks::ErrorKind;
@@ -45,10 +44,7 @@ fn main() {
     let dir = Path::new(dir);
     let contents_file = dir.join("contents.txt");
     let host = if contents_file.exists() {
-        let mut options = plain_loop::options();
-        options.snapshot_dir = std::env::var_os("SNAPSHOT_DIR").map(PathBuf::from);
-        let host = Host::open_with(dir, database, options, || ());
-
+        let host = Host::open(dir, database);
         let expected = fs::read_to_string(&contents_file).unwrap();
         assert_same_contents(&describe(&host.store), &expected);
         host
