@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::error::{Error, Reason, Result};
 use crate::format::record::{ConfState, CreationId, HardState, Owner, SnapshotFile};
 use crate::log::member_history::MemberHistory;
-use crate::log::safeguards::{self, Safeguards};
+use crate::log::safeguards::{self, DataPlace, Declaration, Import, Safeguards, StartedNode};
 use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::TermIndex;
 
@@ -37,6 +37,8 @@ pub(crate) struct GroupState {
     pub snapshot: Option<Arc<StoredSnapshot>>,
     pub member_history: Arc<MemberHistory>,
     pub safeguards: Safeguards,
+    /// The last node that `start_node` has started in this process.
+    pub started_node: Option<StartedNode>,
 }
 
 /// A violated invariant of a [`GroupState`], described for an error message.
@@ -59,6 +61,7 @@ impl GroupState {
             snapshot: None,
             member_history: Arc::default(),
             safeguards: Safeguards::default(),
+            started_node: None,
         }
     }
 
@@ -84,7 +87,7 @@ impl GroupState {
     /// Returns whether a started node has stored entries, but not yet their term.
     #[inline]
     pub(crate) fn lacks_term_of_started_node(&self) -> bool {
-        self.is_term_behind() && self.safeguards.started_node.is_some()
+        self.is_term_behind() && self.started_node.is_some()
     }
 
     /// Returns the hard state for a starting node, whose term is at least that of its last entry.
@@ -106,7 +109,7 @@ impl GroupState {
     /// Notes that a started node has the stored members, so that no write can replace them without
     /// a configuration change. A group without voters has yet to learn its members.
     pub(crate) fn observe_stored_members(&mut self) {
-        if self.safeguards.started_node.is_some() && !self.conf_state.voters.is_empty() {
+        if self.started_node.is_some() && !self.conf_state.voters.is_empty() {
             Arc::make_mut(&mut self.member_history).observe_stored(self.applied, &self.conf_state);
         }
     }
@@ -137,10 +140,53 @@ impl GroupState {
         Ok(())
     }
 
-    /// Takes over the term and the identity with which the started node runs.
-    pub(crate) fn record_start(&mut self) {
-        self.hard_state = self.starting_hard_state();
-        self.safeguards.record_started_node(&self.conf_state);
+    /// Takes over a caller's statement.
+    pub(crate) fn declare(&mut self, declaration: Declaration) {
+        match declaration {
+            Declaration::Start(node) => {
+                self.started_node = Some(node);
+                self.hard_state = self.starting_hard_state();
+                self.safeguards.import = None;
+                self.safeguards.record_started_node(node, &self.conf_state);
+                self.observe_stored_members();
+            }
+            Declaration::RequiresImports(true) => self.safeguards.requires_imports = true,
+            Declaration::RequiresImports(false) => {
+                self.safeguards.requires_imports = false;
+                self.safeguards
+                    .import
+                    .take_if(|import| *import == Import::Missing);
+            }
+            // A snapshot that has been stored since has nothing to do with this import.
+            Declaration::ImportBegins(index) | Declaration::ImportEnds(index)
+                if index != self.snapshot_index() => {}
+            Declaration::ImportBegins(_) => self.mark_import(Import::Missing),
+            Declaration::ImportEnds(index) if index < self.applied => {
+                self.mark_import(Import::Behind);
+            }
+            Declaration::ImportEnds(_) => self.safeguards.import = None,
+        }
+    }
+
+    /// Notes the state of the stored snapshot's import. A snapshot without data has no export.
+    pub(crate) fn mark_import(&mut self, import: Import) {
+        if self
+            .snapshot
+            .as_ref()
+            .is_some_and(|stored| stored.data_bytes > 0)
+        {
+            self.safeguards.import = Some(import);
+        }
+    }
+
+    /// Refuses to let a started node continue on rows that are not at the applied index.
+    pub(crate) fn check_rows_are_usable(&self) -> Result<()> {
+        match (self.started_node, self.safeguards.import) {
+            (Some(node), Some(import)) if node.data == DataPlace::Store => {
+                Err(import.refusal(self.snapshot_index()))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Appends entries of the last term up to the index `last`, and sets the commit index.

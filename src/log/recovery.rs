@@ -228,16 +228,8 @@ fn load_with(
     let record = snapshot_record(db, group)?.map(Arc::new);
     let snapshot = record.map(|record| Arc::new(StoredSnapshot::of(&record)));
 
-    // A release that does not know the mark can delete or replace its snapshot, and leave the mark.
-    let snapshot_index = snapshot.as_ref().map(|snapshot| snapshot.index);
-    let safeguards = Safeguards {
-        owner: applied.owner,
-        has_external_data: applied.has_external_data,
-        unimported_snapshot: applied
-            .unimported_snapshot
-            .filter(|index| Some(*index) == snapshot_index),
-        started_node: None,
-    };
+    let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+    let safeguards = Safeguards::decode(&applied, snapshot_index);
 
     let state = GroupState {
         // An imported group has no stored id, and gets the id zero.
@@ -250,6 +242,7 @@ fn load_with(
         snapshot,
         member_history: Arc::new(MemberHistory::of(first.former_members)),
         safeguards,
+        started_node: None,
     };
 
     metadata::verify(db, group)?;

@@ -39,13 +39,6 @@ impl FamilyOwners {
         Ok(())
     }
 
-    /// Returns the families that `group` has claimed.
-    pub(crate) fn claimed_by(&self, group: u64) -> Vec<String> {
-        let owners = self.0.read();
-        let claimed = owners.iter().filter(|(_, owner)| **owner == group);
-        claimed.map(|(name, _)| name.clone()).collect()
-    }
-
     /// Frees these families for other writers.
     pub(crate) fn release(&self, names: &[String]) {
         self.0.write().retain(|name, _| !names.contains(name));

@@ -17,7 +17,6 @@ use crate::error::{Error, Reason, Result};
 use crate::files::changes::sync_dir;
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
-use crate::format::rows;
 
 /// Writes a snapshot's data to a file. Pass the data through [`io::Write`], and then call
 /// [`finish`](SnapshotWriter::finish). Dropping an unfinished writer deletes the file.
@@ -45,8 +44,6 @@ pub struct SnapshotWriter {
     data_bytes: u64,
     /// The checksum of the data in the written chunks.
     data_crc: u32,
-    /// Whether the first written chunk begins an export of rows.
-    is_export: bool,
     /// Whether the file has its final name. From then on, a [`StagedSnapshot`] owns it.
     is_finished: bool,
     /// The error kind of the first failed write.
@@ -73,7 +70,6 @@ impl SnapshotWriter {
             header_crc: crc32c::crc32c(&header),
             data_bytes: 0,
             data_crc: 0,
-            is_export: false,
             is_finished: false,
             failure: None,
         };
@@ -120,7 +116,6 @@ impl SnapshotWriter {
         self.data_bytes += len;
         self.report_size(TMP_SUFFIX);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &self.chunk);
-        self.is_export |= self.chunk_count == 0 && rows::is_export(&self.chunk);
         self.chunk_count += 1;
         self.chunk.clear();
         Ok(())
@@ -219,7 +214,6 @@ impl SnapshotWriter {
                 data_bytes: self.data_bytes,
                 data_crc: self.data_crc,
             },
-            is_export: self.is_export,
             keep: false,
         };
         sync_dir(&self.dir.path)?;
@@ -278,17 +272,11 @@ pub struct StagedSnapshot {
     id: SnapshotId,
     conf_state: record::ConfState,
     file: record::SnapshotFile,
-    is_export: bool,
     /// Whether the file stays when this value is dropped.
     keep: bool,
 }
 
 impl StagedSnapshot {
-    /// Returns whether the data is an export of rows.
-    pub(crate) fn is_export(&self) -> bool {
-        self.is_export
-    }
-
     /// Returns the snapshot's index.
     pub fn index(&self) -> u64 {
         self.id.index

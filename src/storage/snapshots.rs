@@ -87,12 +87,11 @@ impl RaftMachineStorage {
             return Err(Error::invalid("discard_snapshot", reason));
         }
 
-        let has_external_data = self
-            .group
-            .log
-            .state(|state| state.safeguards.has_external_data);
-        if is_redundant && !has_external_data {
-            self.check_imported()?;
+        let safeguards = self.group.log.state(|state| state.safeguards);
+        if let Some(import) = safeguards.import
+            && !safeguards.has_external_data
+        {
+            return Err(import.refusal(index));
         }
 
         if !self.group.has_producer.load(Ordering::Acquire) {

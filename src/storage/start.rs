@@ -13,7 +13,7 @@ use crate::format::record::{ConfState, Owner};
 use crate::log::batch::request::{Rewind, Write};
 use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
-use crate::log::safeguards::{DataPlace, StartedNode};
+use crate::log::safeguards::{DataPlace, Declaration, Import, StartedNode};
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
@@ -146,9 +146,10 @@ impl RaftMachineStorage {
         let state = match state {
             StateIndex::Memory(_) => state,
             // Rows that equal the snapshot continue from its index, whatever was applied before.
-            StateIndex::Store => match self.check_imported()? {
-                Some(snapshot_index) => StateIndex::Memory(snapshot_index),
+            StateIndex::Store => match stored.safeguards.import {
                 None => state,
+                Some(Import::Behind) => StateIndex::Memory(stored.snapshot_index()),
+                Some(missing) => return Err(missing.refusal(stored.snapshot_index())),
             },
             StateIndex::External(index) => {
                 StateIndex::External(skip_to_next_command(log, &stored, index)?)
@@ -175,11 +176,9 @@ impl RaftMachineStorage {
         let node = RawNode::new(&config, self.clone(), logger);
         let node = node.map_err(|error| start_error(&self, &error))?;
 
-        // These writes come last, because `RawNode::new` would wait for their sync.
-        if let Some(index) = stored.safeguards.unimported_snapshot {
-            self.clear_import_mark(index)?;
-        }
-        log.record_start(StartedNode { identity, data })?;
+        // This write comes last, because `RawNode::new` would wait for its sync.
+        log.declare(Declaration::Start(StartedNode { identity, data }))?;
+        log.note_applied_before_node();
         Ok(node)
     }
 

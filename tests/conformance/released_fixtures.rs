@@ -187,6 +187,7 @@ fn write_exports(dir: &Path, end: End) {
         replica
     });
     imported.install_snapshot();
+    host.store.group(4).unwrap().require_imports(true).unwrap();
     interrupted.store_snapshot_and_stop();
 
     drop(imported);

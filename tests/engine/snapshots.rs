@@ -693,12 +693,11 @@ fn reference_is_refused_as_the_data_of_a_snapshot() {
 
     let created = storage.create_snapshot(1, &conf_state(&[1]), &reference);
     assert_refused(created, ErrorKind::InvalidInput, "pass the state itself");
-    let bootstrapped = store.group(2).unwrap().bootstrap(([1], []), &reference);
-    assert_refused(
-        bootstrapped,
-        ErrorKind::InvalidInput,
-        "pass the state itself",
-    );
+
+    // For any other group, these bytes can be a user's.
+    let other = store.group(2).unwrap();
+    other.bootstrap(([1], []), &reference).unwrap();
+    assert_eq!(read_data(&other), &reference[..]);
 
     let stored = storage.open_snapshot().unwrap().unwrap();
     assert_eq!(std::io::read_to_string(stored).unwrap(), "state");

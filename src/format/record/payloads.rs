@@ -136,6 +136,12 @@ pub struct AppliedConfState {
     /// that snapshot is the stored one.
     #[prost(uint64, optional, tag = "6")]
     pub unimported_snapshot: Option<u64>,
+    /// Whether that import is complete after all, and has taken the rows behind the applied index.
+    #[prost(bool, tag = "7")]
+    pub is_import_behind: bool,
+    /// Whether the caller has declared that each installed snapshot needs an import.
+    #[prost(bool, tag = "8")]
+    pub requires_imports: bool,
 }
 
 /// A node, and the store on which it has started.

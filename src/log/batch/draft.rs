@@ -11,7 +11,7 @@ use super::checks::{
 };
 use super::encoded::{AppendedRun, AppendedRuns};
 use super::members::check_members;
-use super::request::{Compact, ImportStep, IncomingSnapshot, RareParts, Rewind, Write};
+use super::request::{Compact, IncomingSnapshot, RareParts, Rewind, Write};
 use crate::db::Db;
 use crate::db::POINT_DELETES_MAX;
 use crate::error::{Error, Reason, Result};
@@ -21,6 +21,7 @@ use crate::format::write_batch::{BatchEncoder, EntryOp};
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
+use crate::log::safeguards::Import;
 use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::TermIndex;
 
@@ -83,8 +84,8 @@ impl<'a> Draft<'a> {
         self.apply_entries(write, rare_parts)?;
         self.apply_hard_state(write)?;
 
-        if rare_parts.records_start {
-            self.next.record_start();
+        if let Some(declaration) = rare_parts.declaration {
+            self.next.declare(declaration);
         }
         if let Some(rewind) = &rare_parts.rewind {
             self.rewind(rewind);
@@ -101,10 +102,10 @@ impl<'a> Draft<'a> {
         }
 
         // Discard the stored snapshot only if it is the one that the caller has named.
-        self.next
-            .snapshot
-            .take_if(|stored| Some(stored.index) == rare_parts.discard);
-        self.update_import_mark(rare_parts.import);
+        if rare_parts.discard == Some(self.next.snapshot_index()) {
+            self.next.snapshot = None;
+            self.next.safeguards.import = None;
+        }
         if let Some(compact) = rare_parts.compact {
             self.compact(compact)?;
         }
@@ -119,7 +120,7 @@ impl<'a> Draft<'a> {
             .put_rows(self.changes, rare_parts.family_owner, rows)
     }
 
-    /// Installs the snapshot of a write, and marks an export of rows as not imported.
+    /// Installs the snapshot of a write, and notes if it needs an import.
     fn apply_snapshot(
         &mut self,
         snapshot: &IncomingSnapshot,
@@ -135,20 +136,11 @@ impl<'a> Draft<'a> {
         self.install_snapshot(record)?;
 
         self.next.observe_stored_members();
-        self.next.safeguards.unimported_snapshot = snapshot.is_export().then_some(record.index);
-        Ok(())
-    }
-
-    /// Sets or clears the mark of an incomplete import, which ends with its snapshot at the latest.
-    fn update_import_mark(&mut self, step: Option<ImportStep>) {
-        let stored = self.next.snapshot_index();
-        let mark = &mut self.next.safeguards.unimported_snapshot;
-        match step {
-            Some(ImportStep::Begin(index)) if index == stored => *mark = Some(index),
-            Some(ImportStep::End(index)) if index == stored => *mark = None,
-            _ => {}
+        self.next.safeguards.import = None;
+        if self.next.safeguards.requires_imports {
+            self.next.mark_import(Import::Missing);
         }
-        mark.take_if(|index| *index != stored);
+        Ok(())
     }
 
     /// Refuses members for `index` that differ from those which the node has had there.
@@ -488,7 +480,7 @@ impl<'a> Draft<'a> {
 
         // A migration stores the final members before it copies the log, so they are not the ones
         // before its changes. Only a running node has a change that leaves the members as they are.
-        let are_former = *next.conf_state != *conf_state || next.safeguards.started_node.is_some();
+        let are_former = *next.conf_state != *conf_state || next.started_node.is_some();
         let former_members = are_former.then_some(&*next.conf_state);
         Arc::make_mut(&mut next.member_history).pass(&changes, former_members);
         true
@@ -504,8 +496,13 @@ impl<'a> Draft<'a> {
             return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
 
+        // Unless imports are declared to be those of snapshots, this says where the rows are now.
+        let safeguards = &mut self.next.safeguards;
+        if safeguards.import == Some(Import::Behind) && !safeguards.requires_imports {
+            safeguards.import = None;
+        }
         if applied > self.next.applied {
-            self.next.safeguards.check_rows_are_usable()?;
+            self.next.check_rows_are_usable()?;
         }
 
         self.raise_commit(applied)?;
@@ -536,7 +533,6 @@ impl<'a> Draft<'a> {
             return Err(invalid_snapshot(record));
         }
         self.check_new_members(&record.conf_state)?;
-        self.next.safeguards.check_rows_are_usable()?;
 
         if record.index >= self.next.applied {
             // The snapshot proves that the entries up to its index are applied, so record that too.
@@ -544,6 +540,9 @@ impl<'a> Draft<'a> {
         } else {
             self.check_observed_members(record.index, &record.conf_state)?;
         }
+
+        self.next.check_rows_are_usable()?;
+        self.next.safeguards.import = None;
         self.next.snapshot = Some(Arc::new(StoredSnapshot::of(record)));
         Ok(())
     }

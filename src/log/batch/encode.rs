@@ -71,14 +71,16 @@ impl<'a> WriteEncoder<'a> {
         let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
         if changes_group || puts_metadata {
             let next = &mut draft.next;
-            next.safeguards.record_started_node(&next.conf_state);
+            if let Some(node) = next.started_node {
+                next.safeguards.record_started_node(node, &next.conf_state);
+            }
             let new_snapshot = new_snapshot.map(Arc::as_ref);
             put_state_records(self.db, draft.changes, group, state, next, new_snapshot)?;
         }
 
-        // The record of a start needs no sync. If a power cut loses it, the next start writes it
-        // again. The sync of a later vote also covers it, because it comes earlier in the WAL.
-        let sync = if rare_parts.records_start {
+        // A declaration needs no sync. If a power cut loses it, the caller repeats it. The sync of
+        // a later vote also covers it, because it comes earlier in the WAL.
+        let sync = if rare_parts.declaration.is_some() {
             SyncNeed::No
         } else {
             sync_needed(state, &draft, write)

@@ -7,7 +7,7 @@ use raft::eraftpb::{Entry, SnapshotMetadata};
 
 use super::ready::Expectations;
 use crate::format::record::{ConfState, HardState, SnapshotRecord};
-use crate::format::rows;
+use crate::log::safeguards::Declaration;
 use crate::rows::changes::ApplicationChange;
 use crate::snapshots::writer::StagedSnapshot;
 
@@ -60,9 +60,7 @@ pub(crate) struct RareParts<'a> {
     pub family_owner: Option<u64>,
     /// Whether the caller accepts that a power cut can lose the rows and the metadata.
     pub is_unsynced: bool,
-    /// Whether the write records the start of a node.
-    pub records_start: bool,
-    pub import: Option<ImportStep>,
+    pub declaration: Option<Declaration>,
     /// For a `Ready` without entries, the data with which encoding detects that the caller has
     /// removed them with `Ready::take_entries`.
     pub(super) taken_entries_check: Option<Expectations>,
@@ -139,8 +137,7 @@ impl<'a> Write<'a> {
             application: _,
             family_owner: _,
             is_unsynced: _,
-            records_start: false,
-            import: None,
+            declaration: None,
             taken_entries_check: None,
         }) = self.rare_parts.as_deref()
         else {
@@ -184,8 +181,7 @@ impl<'a> Write<'a> {
             application: rare_parts.application,
             family_owner: rare_parts.family_owner,
             is_unsynced: rare_parts.is_unsynced,
-            records_start: rare_parts.records_start,
-            import: rare_parts.import,
+            declaration: rare_parts.declaration,
             taken_entries_check: rare_parts.taken_entries_check,
         });
 
@@ -232,14 +228,6 @@ impl IncomingSnapshot {
             file: Some(file),
         }
     }
-
-    /// Returns whether the data is an export of rows.
-    pub(super) fn is_export(&self) -> bool {
-        match &self.file {
-            Some(file) => file.is_export(),
-            None => rows::is_export(&self.record.data),
-        }
-    }
 }
 
 /// The return to a lower applied index, for a node whose state machine has lost the later entries.
@@ -250,14 +238,6 @@ pub(crate) struct Rewind {
     pub conf_state: ConfState,
     /// The indexes of the configuration changes that are then no longer applied, ascending.
     pub conf_changes: Vec<u64>,
-}
-
-/// The first or the last write of an import of rows, with the index of the snapshot that was stored
-/// at its beginning. It has no effect on a snapshot that has been stored since.
-#[derive(Clone, Copy)]
-pub(crate) enum ImportStep {
-    Begin(u64),
-    End(u64),
 }
 
 /// A requested compaction.

@@ -57,16 +57,15 @@ pub(super) fn put_state_records(
 
     let has_same_applied = next.applied == old.applied
         && next.conf_state == old.conf_state
-        && next.safeguards == old.safeguards;
+        && next.safeguards == old.safeguards
+        && (next.safeguards.import.is_none() || next.snapshot == old.snapshot);
     if is_new_group || !has_same_applied {
         let conf_state = ConfState::clone(&next.conf_state);
         encoder.put(&AppliedConfState {
             conf_state,
             applied: next.applied,
             creation_id: next.creation_id,
-            owner: next.safeguards.owner,
-            has_external_data: next.safeguards.has_external_data,
-            unimported_snapshot: next.safeguards.unimported_snapshot,
+            ..next.safeguards.encode(next.snapshot_index())
         })?;
     }
 

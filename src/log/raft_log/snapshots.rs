@@ -12,9 +12,9 @@ use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::request::IncomingSnapshot;
 use crate::log::recovery;
 use crate::log::stored_snapshot::StoredSnapshot;
+use crate::snapshots::SnapshotId;
 use crate::snapshots::reader::{SnapshotReader, read_all};
 use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
-use crate::snapshots::{SnapshotId, SnapshotReference};
 
 /// A snapshot of a group with its record, which has the data or names its file.
 pub(super) struct LoadedSnapshot {
@@ -53,10 +53,13 @@ impl RaftLog {
         metadata: &SnapshotMetadata,
         data: &[u8],
     ) -> Result<IncomingSnapshot> {
-        // A reference must never replace the data that it names.
-        if SnapshotReference::decode(data).is_some() {
-            let reason = "it is a reference to a snapshot; pass the state itself, or write it with \
-                          stage_snapshot if it has this form";
+        // The store's own reference must never replace the data that it names.
+        let stored = self
+            .stored_snapshot()
+            .filter(|stored| stored.index == metadata.index);
+        if stored.is_some_and(|stored| stored.reference().to_bytes() == data) {
+            let reason = "it is the reference to the stored snapshot; pass the state itself, which \
+                          open_snapshot reads";
             return Err(Error::invalid("data", reason));
         }
 

@@ -8,22 +8,13 @@ use raft::Ready;
 
 use super::RaftLog;
 use crate::error::{Error, Result};
-use crate::format::record::{ConfState, HardState};
+use crate::format::record::ConfState;
 use crate::log::batch::request::{IncomingSnapshot, Write};
 use crate::log::group_state::GroupState;
 use crate::log::member_history::ObservedChange;
-use crate::log::safeguards::StartedNode;
+use crate::log::safeguards::Declaration;
 
 impl RaftLog {
-    /// Notes that a `RawNode` is being created, and returns the hard state with which it begins.
-    pub(crate) fn begin_node(&self) -> HardState {
-        self.state(|state| {
-            self.applied_at_start
-                .store(state.applied, Ordering::Relaxed);
-            state.starting_hard_state()
-        })
-    }
-
     /// Refuses the first `Ready` of a node if its committed entries were applied before the node
     /// began. Later ones only continue these entries.
     ///
@@ -31,33 +22,49 @@ impl RaftLog {
     #[inline]
     pub(crate) fn check_not_repeated(&self, ready: &Ready) -> Result<()> {
         if ready.number() > 1 {
+            // The store does not see `RawNode::new`, but the next node begins after this write.
+            self.note_applied_before_node();
             return Ok(());
         }
 
-        let applied = self.applied_at_start.load(Ordering::Relaxed);
+        let applied = self.applied_before_node.load(Ordering::Relaxed);
         match ready.committed_entries().first() {
             Some(first) if first.index <= applied => Err(repeated_entries(first.index, applied)),
             _ => Ok(()),
         }
     }
 
-    /// Records the identity and the term of a node that `start_node` has started, without a sync.
-    /// A group without records gets them with its first write, so a start does not create it.
-    pub(crate) fn record_start(&self, node: StartedNode) -> Result<()> {
-        let needs_write = self.update_unstored(|state| {
-            state.safeguards.started_node = Some(node);
-            state.observe_stored_members();
+    /// Notes that the next first `Ready` is of a node that begins at the applied index or later.
+    #[inline]
+    pub(crate) fn note_applied_before_node(&self) {
+        let applied = self.state(|state| state.applied);
+        self.applied_before_node.store(applied, Ordering::Relaxed);
+    }
 
-            let mut recorded = state.clone();
-            recorded.record_start();
-            state.creation_id.is_some() && recorded != *state
+    /// Takes over a caller's statement, and stores it without a sync if it changes a record. A
+    /// group without records gets them with its first write, so a declaration does not create it.
+    pub(crate) fn declare(&self, declaration: Declaration) -> Result<()> {
+        self.commits.check_thread()?;
+        self.check_writable()?;
+
+        let needs_write = self.update_unstored(|state| {
+            let mut next = state.clone();
+            next.declare(declaration);
+
+            let has_same_records =
+                next.safeguards == state.safeguards && next.hard_state == state.hard_state;
+            let needs_write = state.creation_id.is_some() && !has_same_records;
+            if !needs_write {
+                *state = next;
+            }
+            needs_write
         });
         if !needs_write {
             return Ok(());
         }
 
         let mut write = Write::default();
-        write.rare_parts().records_start = true;
+        write.rare_parts().declaration = Some(declaration);
         self.write_unsynced(write)
     }
 

@@ -1,20 +1,19 @@
 //! The replacement of a group's rows by those of an export.
 //!
-//! An import takes many writes. The group therefore has a *mark* from the installation of an
-//! export as its snapshot, or from the first write of an import, until the last write. While it has
-//! the mark, the stored snapshot is the only complete copy of the state.
+//! An import takes many writes. The group is therefore marked from the first to the last of them,
+//! and from the installation of a snapshot if it [requires imports]. While it has the mark, the
+//! stored snapshot is the only complete copy of the state.
+//!
+//! [requires imports]: RaftMachineStorage::require_imports
 
-use std::io::{self, Read, Seek};
-
-use crc32c::{Crc32cReader, Crc32cWriter};
+use std::io::{Read, Seek};
 
 use super::{OwnedFamilies, sst_bytes, sst_data_bytes_max};
 use crate::db::BulkWrite;
 use crate::error::{ErrorKind, Result};
 use crate::format::rows::{self, Decoder};
-use crate::log::batch::request::ImportStep;
 use crate::log::group_state::GroupState;
-use crate::log::safeguards;
+use crate::log::safeguards::Declaration;
 use crate::rows::changes::{RowBuffer, RowChange};
 use crate::storage::{Batch, RaftMachineStorage};
 
@@ -54,10 +53,15 @@ impl OwnedFamilies {
     /// Replaces all rows of these families by those of an [export](crate::PinnedReader::export).
     ///
     /// **The call is neither atomic nor synced**, so store the snapshot first. If a crash
-    /// interrupts or prevents the import, [`start_node`](RaftMachineStorage::start_node) refuses
-    /// the rows until you repeat it. A node that runs with
-    /// [`StateIndex::Store`](crate::StateIndex::Store) can neither raise its applied index nor
-    /// create a snapshot meanwhile.
+    /// interrupts the import, [`start_node`](RaftMachineStorage::start_node) refuses the rows until
+    /// you repeat it. A node that runs with [`StateIndex::Store`](crate::StateIndex::Store) can
+    /// neither raise its applied index nor create a snapshot meanwhile. After
+    /// [`require_imports`](RaftMachineStorage::require_imports), the same holds for an import that
+    /// has not begun.
+    ///
+    /// The imported rows count as the state at the stored snapshot, unless that is missing or has
+    /// no data. The next start therefore applies the later entries again. If the export is of
+    /// another index, record that index with [`set_applied`](RaftMachineStorage::set_applied).
     ///
     /// If the disk has little space compared with the group's stored snapshot, the call first frees
     /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
@@ -73,15 +77,14 @@ impl OwnedFamilies {
             rows::verify(&mut head.as_slice(), &self.names)?;
         }
 
-        let mut export = Crc32cReader::new(head.as_slice().chain(export));
+        let mut export = head.as_slice().chain(export);
         let (mut decoder, families) = Decoder::begin(&mut export, &self.names)?;
 
-        let before = self.storage.group.log.state(GroupState::clone);
-        let begin = before
-            .snapshot
-            .as_ref()
-            .map(|stored| ImportStep::Begin(stored.index));
-        self.delete_all_rows(self.storage.import_batch(begin))?;
+        let log = &self.storage.group.log;
+        let snapshot_index = log.state(GroupState::snapshot_index);
+        let mut first_write = self.storage.batch();
+        first_write.rare_parts().declaration = Some(Declaration::ImportBegins(snapshot_index));
+        self.delete_all_rows(first_write)?;
         self.free_deleted_rows()?;
 
         for family in families {
@@ -89,10 +92,7 @@ impl OwnedFamilies {
         }
         decoder.finish()?;
 
-        if ends_mark(&before, export.crc32c()) {
-            self.storage.clear_import_mark(before.snapshot_index())?;
-        }
-        Ok(())
+        log.declare(Declaration::ImportEnds(snapshot_index))
     }
 
     /// Writes the next family of an export, in parts of about [`IMPORT_WRITE_BYTES`].
@@ -158,22 +158,6 @@ impl OwnedFamilies {
     }
 }
 
-/// Returns whether the complete import of an export with this checksum clears the mark. `before` is
-/// the state of the group before the import.
-fn ends_mark(before: &GroupState, checksum: u32) -> bool {
-    let Some(stored) = &before.snapshot else {
-        return false;
-    };
-
-    if stored.data_crc == checksum {
-        // If later entries are applied, the mark makes the next start apply them again.
-        before.applied == stored.index
-    } else {
-        // Another export does not replace the import of the stored one.
-        before.safeguards.unimported_snapshot.is_none()
-    }
-}
-
 /// Estimates the size of an export's rows in SST files, from the sums at its end.
 fn estimate_sst_bytes(export: &mut (impl Read + Seek)) -> Result<u64> {
     let sizes = rows::read_sizes(export)?;
@@ -183,66 +167,21 @@ fn estimate_sst_bytes(export: &mut (impl Read + Seek)) -> Result<u64> {
     Ok(sst_bytes(data_bytes, sizes.rows))
 }
 
+/// # Imports
 impl RaftMachineStorage {
-    /// Returns a batch that sets or clears the mark.
-    fn import_batch(&self, step: Option<ImportStep>) -> Batch<'_> {
-        let mut batch = self.batch();
-        batch.rare_parts().import = step;
-        batch
-    }
-
-    /// Fails if the group has the mark, unless its rows are those of the snapshot all the same. In
-    /// that case, returns the index of the snapshot.
+    /// Declares whether each snapshot that replaces the log holds an export, which you
+    /// [import](OwnedFamilies::import). The default is `false`. The group stores the setting.
     ///
-    /// An import behind the applied index leaves the mark, and so does that of an earlier release.
-    pub(in crate::storage) fn check_imported(&self) -> Result<Option<u64>> {
-        let marked_snapshot = self.group.log.state(|state| {
-            state.safeguards.unimported_snapshot?;
-            state.snapshot.clone()
-        });
-        let Some(snapshot) = marked_snapshot else {
-            return Ok(None);
-        };
-
-        if self.export_checksum()? != snapshot.data_crc {
-            return Err(safeguards::missing_import(snapshot.index));
-        }
-        Ok(Some(snapshot.index))
-    }
-
-    /// Clears the mark if the stored snapshot still has this index.
-    pub(in crate::storage) fn clear_import_mark(&self, index: u64) -> Result<()> {
-        self.import_batch(Some(ImportStep::End(index)))
-            .write_unsynced()
-    }
-
-    /// Returns the checksum of an export of the group's rows. Equal rows give equal exports.
-    fn export_checksum(&self) -> Result<u32> {
-        let families = self.state_families()?;
-        let mut checksum = Crc32cWriter::new(io::sink());
-        self.store
-            .pinned_reader()
-            .export(&families, &mut checksum)?;
-        Ok(checksum.crc32c())
-    }
-
-    /// Returns the families that the group has claimed. Without a claim, returns those that have
-    /// rows in the stored export, or all families if it has no rows.
-    fn state_families(&self) -> Result<Vec<String>> {
-        let db = &self.store.inner.db;
-        let claimed = db.family_owners().claimed_by(self.group_id());
-        if !claimed.is_empty() {
-            return Ok(claimed);
-        }
-
-        let all = Vec::from_iter(db.application_families().cloned());
-        let Some(mut export) = self.open_snapshot()? else {
-            return Ok(all);
-        };
-        let (_, exported) = Decoder::begin(&mut export, &all)?;
-        if exported.is_empty() {
-            return Ok(all);
-        }
-        Ok(Vec::from_iter(exported.into_iter().map(str::to_owned)))
+    /// The store then refuses to use the rows between such a snapshot and its import, also after a
+    /// restart. This includes the snapshot of a later `bootstrap`, unless it has no data.
+    ///
+    /// `false` also ends the need for a missing or interrupted import, so pass it only if the rows
+    /// are complete, or if you restore them in another way.
+    ///
+    /// # Errors
+    /// [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for [`Batch::write`].
+    pub fn require_imports(&self, are_required: bool) -> Result<()> {
+        let declaration = Declaration::RequiresImports(are_required);
+        self.group.log.declare(declaration)
     }
 }

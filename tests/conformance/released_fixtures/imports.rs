@@ -63,7 +63,10 @@ fn write_behind(host: &Host) {
     replica.create_snapshot();
     replica.append(7);
     drop(replica);
+    import_behind(host);
+}
 
+fn import_behind(host: &Host) {
     let storage = host.store.group(BEHIND.group).unwrap();
     let stored = storage.open_snapshot().unwrap().unwrap();
     claim(host, BEHIND.group).import(stored).unwrap();
@@ -112,6 +115,21 @@ fn imports_continue_after_an_interruption_and_behind_the_applied_index() {
 
         assert_refused_without_import(&host, INTERRUPTED.group);
         Replica::start(&host, INTERRUPTED.group).append(7);
+
+        // The release has one mark for a complete import and an interrupted one, and also sets it
+        // for a value that begins like an export. Each has its remedy.
+        if archive.is_of_release("format-8") {
+            assert_refused_without_import(&host, BEHIND.group);
+            import_behind(&host);
+
+            assert_refused_without_import(&host, RAW);
+            host.store
+                .group(RAW)
+                .unwrap()
+                .require_imports(false)
+                .unwrap();
+        }
+        start_on_rows(&host, RAW).unwrap();
 
         assert_starts_at_snapshot(&host);
         Replica::start(&host, BEHIND.group).append(7);

@@ -1,11 +1,14 @@
-//! No node starts on rows that lack the import of their snapshot.
+//! No node starts on rows that lack the import of their snapshot, and the bytes of a snapshot never
+//! prevent a start.
 
 use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
 use raft_rocks::StateIndex::{Memory, Store};
-use raft_rocks::{ErrorKind, RaftMachineStorage, SnapshotRequest, StoreOptions, raft_config};
+use raft_rocks::{
+    ErrorKind, RaftMachineStorage, SnapshotReference, SnapshotRequest, StoreOptions, raft_config,
+};
 use raft_rocks_testkit::scratch;
 
 use crate::common::sole_voter::start;
@@ -40,10 +43,20 @@ fn export(sizes: &[usize]) -> Vec<u8> {
     export
 }
 
-/// Returns a store with an old row, which was stopped after it had stored a received export.
-fn stopped_before_import(dir: &Path, export: &[u8]) -> RaftMachineStorage {
+/// Returns a group that has declared its snapshots to be exports.
+fn with_exports(dir: &Path) -> RaftMachineStorage {
     let storage = open(dir);
-    let received = snapshot(SNAPSHOT_INDEX, 1, &[1, 2], export);
+    storage.require_imports(true).unwrap();
+    storage
+}
+
+/// Returns such a group with an old row, which was stopped after it had stored a received export.
+fn stopped_before_import(dir: &Path, export: &[u8]) -> RaftMachineStorage {
+    receive_and_reopen(with_exports(dir), dir, export)
+}
+
+fn receive_and_reopen(storage: RaftMachineStorage, dir: &Path, data: &[u8]) -> RaftMachineStorage {
+    let received = snapshot(SNAPSHOT_INDEX, 1, &[1, 2], data);
     let batch = storage.batch().put("rows", "old", "");
     batch.apply_snapshot(&received).write().unwrap();
     drop(storage);
@@ -79,8 +92,6 @@ fn start_is_refused_until_a_received_export_is_imported() {
         import_stored(&storage);
         assert_eq!(storage.store().stats().syncs, 0);
 
-        // The rows no longer equal the export, so only the end of the import lets the node start.
-        storage.batch().put("rows", "local", "").write().unwrap();
         drop(storage);
         start(&open(dir.path()), &raft_config(1), Store).unwrap();
     }
@@ -89,7 +100,7 @@ fn start_is_refused_until_a_received_export_is_imported() {
 #[test]
 fn export_that_arrives_as_a_staged_file_needs_its_import_too() {
     let dir = scratch().unwrap();
-    let storage = open(dir.path());
+    let storage = with_exports(dir.path());
     let mut file = storage
         .stage_snapshot(SNAPSHOT_INDEX, 1, &conf_state(&[1, 2]))
         .unwrap();
@@ -105,25 +116,73 @@ fn export_that_arrives_as_a_staged_file_needs_its_import_too() {
     assert_rows_refused(&storage, ADVICE);
 }
 
-/// The first import is complete. The program repeats it at its next start, and is interrupted.
-#[test]
-fn interrupted_import_is_refused() {
-    let dir = scratch().unwrap();
-    let storage = stopped_before_import(dir.path(), &export(&[4 << 20, 5 << 20]));
-    import_stored(&storage);
+/// Returns a snapshot that has bytes of the application before and after an export.
+fn wrap(header: &[u8], export: &[u8], trailer: &[u8]) -> Vec<u8> {
+    [header, export, trailer].concat()
+}
+
+/// Imports `len` bytes of the stored snapshot, after its header.
+fn import_part(storage: &RaftMachineStorage, header: &[u8], len: usize) -> raft_rocks::Result<()> {
+    let mut stored = storage.open_snapshot().unwrap().unwrap();
+    stored.read_exact(&mut vec![0; header.len()]).unwrap();
 
     let families = storage.claim_families(&["rows"]).unwrap();
-    let first_part = storage.open_snapshot().unwrap().unwrap().take(8 << 20);
-    families.import(first_part).unwrap_err();
-    drop((families, storage));
+    families.import(stored.take(len as u64))
+}
 
-    assert_rows_refused(&open(dir.path()), ADVICE);
+/// The headers and trailers that a program may put around its export.
+const WRAPPINGS: [(&[u8], &[u8]); 3] = [(b"", b""), (b"header", b""), (b"", b"trailer")];
+
+/// The store itself has deleted the rows, so this needs no declaration.
+#[test]
+fn interrupted_import_is_refused_until_it_is_repeated() {
+    let export = export(&[4 << 20, 5 << 20]);
+    for (header, trailer) in WRAPPINGS {
+        for is_declared in [false, true] {
+            let dir = scratch().unwrap();
+            let storage = open(dir.path());
+            storage.require_imports(is_declared).unwrap();
+            let storage = receive_and_reopen(storage, dir.path(), &wrap(header, &export, trailer));
+
+            import_part(&storage, header, 8 << 20).unwrap_err();
+            drop(storage);
+            assert_rows_refused(&open(dir.path()), ADVICE);
+
+            import_part(&open(dir.path()), header, export.len()).unwrap();
+            start(&open(dir.path()), &raft_config(1), Store).unwrap();
+        }
+    }
+}
+
+/// Regression: a value that began like an export stopped each node that received it.
+#[test]
+fn snapshot_of_a_group_without_the_declaration_may_have_any_bytes() {
+    let other_reference = SnapshotReference {
+        index: SNAPSHOT_INDEX - 1,
+        term: 1,
+        ..SnapshotReference::default()
+    };
+
+    for data in [
+        b"RRROWS is my value".to_vec(),
+        export(&[10]),
+        export(&[200_000]),
+        other_reference.to_bytes(),
+    ] {
+        let dir = scratch().unwrap();
+        let storage = receive_and_reopen(open(dir.path()), dir.path(), &data);
+
+        start(&storage, &raft_config(1), Store).unwrap();
+        storage.append(&entries(51..52, 1)).unwrap();
+        let members = conf_state(&[1, 2]);
+        storage.create_snapshot(51, &members, &data).unwrap();
+    }
 }
 
 #[test]
 fn running_node_cannot_go_on_without_its_import() {
     let dir = scratch().unwrap();
-    let storage = open(dir.path());
+    let storage = with_exports(dir.path());
     let _node = start(&storage, &raft_config(1), Store).unwrap();
     let received = snapshot(SNAPSHOT_INDEX, 1, &[1, 2], export(&[10]));
     let log = entries(51..52, 1);
@@ -145,54 +204,97 @@ fn running_node_cannot_go_on_without_its_import() {
 /// The program imports the stored snapshot at each start, although it has applied later entries.
 #[test]
 fn node_continues_from_the_snapshot_after_an_import_behind_the_applied_index() {
-    let dir = scratch().unwrap();
-    let storage = stopped_before_import(dir.path(), &export(&[10]));
-    import_stored(&storage);
-    let log = entries(51..52, 1);
-    let applied = storage.batch().append(&log).put("rows", "later", "");
-    applied.set_applied(51).write().unwrap();
+    let export = export(&[10]);
+    for (header, trailer) in WRAPPINGS {
+        for is_declared in [false, true] {
+            let dir = scratch().unwrap();
+            let storage = open(dir.path());
+            storage.require_imports(is_declared).unwrap();
+            let storage = receive_and_reopen(storage, dir.path(), &wrap(header, &export, trailer));
+            import_part(&storage, header, export.len()).unwrap();
+            let log = entries(51..52, 1);
+            let applied = storage.batch().append(&log).put("rows", "later", "");
+            applied.set_applied(51).write().unwrap();
 
-    import_stored(&storage);
-    drop(storage);
+            import_part(&storage, header, export.len()).unwrap();
+            drop(storage);
 
-    let mut node = start(&open(dir.path()), &raft_config(1), Store).unwrap();
-    assert_eq!(*node.ready().committed_entries(), log);
-    node.store().set_applied(51).unwrap();
-}
-
-#[test]
-fn import_of_another_export_leaves_the_need_for_the_stored_one_as_it_was() {
-    let dir = scratch().unwrap();
-    let storage = stopped_before_import(dir.path(), &export(&[10]));
-    let import_other = || {
-        let families = storage.claim_families(&["rows"]).unwrap();
-        families.import(export(&[20]).as_slice()).unwrap();
-    };
-
-    import_other();
-    assert_rows_refused(&storage, ADVICE);
-
-    import_stored(&storage);
-    import_other();
-    start(&storage, &raft_config(1), Store).unwrap();
-}
-
-/// The second store has the rows already, next to those of another family.
-#[test]
-fn initial_state_that_is_an_export_needs_its_rows() {
-    let dir = scratch().unwrap();
-    let options = StoreOptions::default().with_column_families(["rows", "local"]);
-    let [empty, filled] = ["empty", "filled"]
-        .map(|name| RaftMachineStorage::create(dir.path().join(name), options.clone()).unwrap());
-    let rows = filled.batch().put("rows", "10", noise(10));
-    rows.put("local", "key", "").write().unwrap();
-
-    for storage in [&empty, &filled] {
-        storage.bootstrap(([1], []), &export(&[10])).unwrap();
+            let mut node = start(&open(dir.path()), &raft_config(1), Store).unwrap();
+            assert_eq!(*node.ready().committed_entries(), log);
+            node.store().set_applied(51).unwrap();
+        }
     }
+}
 
-    assert_rows_refused(&empty, ADVICE);
-    start(&filled, &raft_config(1), Store).unwrap();
+/// Returns a running group that has imported an export while entry 51 was the last applied one.
+fn imported_behind_entry_51(dir: &Path, is_declared: bool) -> RaftMachineStorage {
+    let storage = receive_and_reopen(open(dir), dir, &export(&[10]));
+    storage.require_imports(is_declared).unwrap();
+    start(&storage, &raft_config(1), Store).unwrap();
+    let log = entries(51..53, 1);
+    storage
+        .batch()
+        .append(&log)
+        .set_applied(51)
+        .write()
+        .unwrap();
+
+    let families = storage.claim_families(&["rows"]).unwrap();
+    families.import(export(&[20]).as_slice()).unwrap();
+    storage
+}
+
+/// Entry 52 is a command that loads an export.
+#[test]
+fn import_with_a_recorded_index_is_not_taken_for_the_stored_snapshot() {
+    let dir = scratch().unwrap();
+    imported_behind_entry_51(dir.path(), false)
+        .set_applied(52)
+        .unwrap();
+
+    let node = start(&open(dir.path()), &raft_config(1), Store).unwrap();
+
+    assert_eq!(node.raft.raft_log.applied, 52);
+}
+
+#[test]
+fn running_node_with_exports_cannot_go_on_after_an_import_behind_its_index() {
+    let dir = scratch().unwrap();
+    let storage = imported_behind_entry_51(dir.path(), true);
+
+    assert_refused(
+        storage.set_applied(52),
+        ErrorKind::InvalidInput,
+        "call start_node",
+    );
+}
+
+/// The group has the rows of its empty export already, next to those of another family.
+#[test]
+fn initial_export_needs_an_import_only_after_the_declaration() {
+    for is_declared in [false, true] {
+        let dir = scratch().unwrap();
+        let options = StoreOptions::default().with_column_families(["rows", "local"]);
+        let storage = RaftMachineStorage::create(&dir, options).unwrap();
+        storage.batch().put("local", "key", "").write().unwrap();
+        storage.require_imports(is_declared).unwrap();
+        storage.bootstrap(([1], []), &export(&[])).unwrap();
+
+        if is_declared {
+            assert_rows_refused(&storage, ADVICE);
+            import_stored(&storage);
+        }
+        start(&storage, &raft_config(1), Store).unwrap();
+    }
+}
+
+#[test]
+fn initial_snapshot_without_data_needs_no_import() {
+    let dir = scratch().unwrap();
+    let storage = with_exports(dir.path());
+    storage.bootstrap(([1], []), b"").unwrap();
+
+    start(&storage, &raft_config(1), Store).unwrap();
 }
 
 #[test]
@@ -213,38 +315,18 @@ fn snapshot_cannot_be_discarded_before_its_import() {
 }
 
 #[test]
-fn later_snapshot_ends_the_need_for_an_import() {
+fn declaration_lasts_through_restarts_and_later_snapshots_until_it_is_revoked() {
     let dir = scratch().unwrap();
     let storage = stopped_before_import(dir.path(), &export(&[10]));
+    import_stored(&storage);
 
-    storage
-        .apply_snapshot(&snapshot(60, 1, &[1, 2], "other data"))
-        .unwrap();
+    let later = snapshot(60, 1, &[1, 2], export(&[20]));
+    storage.apply_snapshot(&later).unwrap();
     drop(storage);
+    let storage = open(dir.path());
+    assert_rows_refused(&storage, "index 60 are not imported");
 
-    start(&open(dir.path()), &raft_config(1), Store).unwrap();
-}
-
-/// The test writes the rows as a release would that does not know the mark.
-#[test]
-fn rows_that_equal_the_export_start_and_lose_the_mark() {
-    let dir = scratch().unwrap();
-    let storage = stopped_before_import(dir.path(), &export(&[10]));
-    let rows = storage
-        .batch()
-        .delete("rows", "old")
-        .put("rows", "10", noise(10));
-    rows.write().unwrap();
-
-    start(&storage, &raft_config(1), Store).unwrap();
-
-    let log = entries(51..52, 1);
-    storage
-        .batch()
-        .append(&log)
-        .set_applied(51)
-        .write()
-        .unwrap();
+    storage.require_imports(false).unwrap();
     start(&storage, &raft_config(1), Store).unwrap();
 }
 

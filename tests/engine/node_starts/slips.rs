@@ -49,7 +49,7 @@ fn each_write_refuses_a_ready_that_repeats_applied_entries() {
     assert_eq!(storage.store().stats().writes, 0);
 }
 
-/// An earlier node of this process was started in the right way.
+/// An earlier node of this process was started in the right way, and has written a further Ready.
 #[test]
 fn second_node_on_an_open_store_cannot_repeat_entries_either() {
     let dir = scratch().unwrap();
@@ -58,6 +58,8 @@ fn second_node_on_an_open_store_cannot_repeat_entries_either() {
     drain(&mut first, |entry, _| {
         storage.set_applied(entry.index).unwrap()
     });
+    first.campaign().unwrap();
+    drain(&mut first, |_, _| {});
     let config = Config {
         applied: 4,
         ..Config::new(1)
@@ -106,6 +108,34 @@ fn read_of_the_initial_state_does_not_disturb_a_running_node() {
     storage.initial_state().unwrap();
 
     storage.write_ready(&ready).unwrap();
+}
+
+/// Regression: the read counted as the creation of a node, so the write was refused.
+#[test]
+fn first_ready_may_be_applied_and_the_initial_state_read_before_its_write() {
+    let starts: [fn(&RaftMachineStorage) -> Node; 2] = [
+        |storage| start(storage, &raft_config(1), Memory(3)).unwrap(),
+        |storage| {
+            let config = Config {
+                applied: 3,
+                ..Config::new(1)
+            };
+            plain_node(storage, &config)
+        },
+    ];
+    for start in starts {
+        let dir = scratch().unwrap();
+        let storage = partly_applied_log(&dir);
+        let mut node = start(&storage);
+        let ready = node.ready();
+        assert_eq!(*ready.committed_entries(), entries(4..6, 1));
+
+        storage.set_applied(5).unwrap();
+        storage.initial_state().unwrap();
+        node.store().initial_state().unwrap();
+
+        storage.write_ready(&ready).unwrap();
+    }
 }
 
 /// Passes entry `index` of the leader 2 in `term` to a follower whose previous entry has

@@ -45,6 +45,7 @@ mod reads;
 mod rows;
 mod scripts;
 mod services;
+mod starts;
 mod tombstones;
 mod transfers;
 mod votes;
