@@ -262,6 +262,14 @@ impl StateMachine for External {
         DataLocation::External { applied_index: 0 }
     }
 
+    fn has_data(&self, _: &Context) -> MachineResult<bool> {
+        Ok(false)
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        None
+    }
+
     fn sync(&mut self, _index: u64) -> MachineResult<bool> {
         Ok(true)
     }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_rocks::{CorruptionPolicy, RaftMachineStorage, ScrubPolicy, StoreOptions};
+use raft_rocks_node::DurableNode;
 use tokio_util::sync::CancellationToken;
 
 use self::event_loop::EventLoop;
@@ -55,6 +56,10 @@ impl<M: Machine> Worker<M> {
         // A missing store can be created safely, because it gets a new Raft id.
         let storage = RaftMachineStorage::open_or_create(dir, store_options)
             .map_err(|error| with_corruption_advice(error.into()))?;
+
+        // An empty or moved node would otherwise report this only after its wait for the operator.
+        DurableNode::check_machine(&storage, &machine)?;
+
         let backups = Backups::new(dir);
         backups.delete_outgoing();
         let shared = Arc::new(Shared::new(options, &storage, backups, stopping)?);

@@ -4,6 +4,7 @@
 //! store and writes them together with the applied index. This file has the trait, and a function
 //! for each call to it that converts the machine's error.
 //!
+//! - [`answers`] refuses a durable machine that lacks a method on which the starts rely.
 //! - [`applier`] makes the calls of a node, and keeps the data consistent with the log in a crash.
 //! - [`context`] is the machine's access to the store.
 //! - [`history`] has the id that ties external data to its group.
@@ -12,6 +13,7 @@
 //! - [`digests`] hashes the changes, and [`comparison`] finds the members whose hashes differ.
 //! - [`tester`] calls a machine without a node, for the application's tests.
 
+mod answers;
 pub(crate) mod applier;
 pub(crate) mod comparison;
 pub(crate) mod context;
@@ -44,8 +46,10 @@ pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> MachineResult<()> + Sen
 /// The replicated state of an application on a [`DurableNode`](super::DurableNode).
 ///
 /// The three required methods are enough for a machine in memory. If its data is durable, also
-/// implement [`location`](Self::location), which avoids most snapshots and restores. If it is
-/// large, implement [`freeze`](Self::freeze), so that a snapshot does not pause the node.
+/// implement [`location`](Self::location), which avoids most snapshots and restores. The node then
+/// requires [`has_data`](Self::has_data), and for external data [`history_id`](Self::history_id).
+/// If the state is large, implement [`freeze`](Self::freeze), so that a snapshot does not pause the
+/// node.
 ///
 /// If the state is whole column families of the store, implement [`RowMachine`](super::RowMachine)
 /// instead. [`MachineTester`](super::MachineTester) calls a machine without a node.
@@ -128,23 +132,26 @@ pub trait StateMachine {
         DataLocation::Memory
     }
 
-    /// Returns whether the machine has durable data that an empty one lacks. The default is
-    /// `false`.
+    /// Returns whether the machine has durable data that an empty one lacks. Each start refuses a
+    /// durable machine that does not implement this, unless it is a
+    /// [`RowMachine`](super::RowMachine). A machine in memory is never asked.
     ///
-    /// The node asks before it joins a group, and refuses to join with such data, because the
-    /// group's first snapshot would replace it. It asks no machine in memory, and looks at the rows
-    /// of a [`RowMachine`](super::RowMachine) itself. A later start likewise refuses external data
-    /// without an applied index.
+    /// The node refuses to join a group with such data, because the group's first snapshot would
+    /// replace it. A later start likewise refuses external data without an applied index. Any start
+    /// may call this, before [`reload`](Self::reload), so look for one row instead of counting all.
     fn has_data(&self, context: &Context<'_>) -> MachineResult<bool> {
         let _ = context;
-        Ok(false)
+        answers::default_has_data(self)
     }
 
     /// Returns the [`Context::history_id`] that [external](DataLocation::External) data has stored
-    /// with its index. The node asks at its start, and refuses the data of another group. It checks
-    /// nothing after `None`, which is the default.
+    /// with its index. Each start refuses a machine with such data that does not implement this.
+    /// Other machines are never asked.
+    ///
+    /// The node asks at its start, and refuses the data of another group. Return `None` if the
+    /// database has no id; the node then cannot tell whose data it is.
     fn history_id(&self) -> Option<u64> {
-        None
+        answers::default_history_id(self)
     }
 
     /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a

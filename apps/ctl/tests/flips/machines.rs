@@ -104,6 +104,14 @@ impl StateMachine for List {
     fn location(&self) -> DataLocation {
         self.location
     }
+
+    fn has_data(&self, _: &Context) -> MachineResult<bool> {
+        Ok(!self.numbers.is_empty())
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        None
+    }
 }
 
 impl Machine for List {

@@ -48,6 +48,14 @@ impl<const IS_EXTERNAL: bool> StateMachine for Tally<IS_EXTERNAL> {
         }
         DataLocation::Memory
     }
+
+    fn has_data(&self, _: &Context) -> MachineResult<bool> {
+        Ok(self.0 > 0)
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The work that lasts until its stream fails, and a function that announces its begin.
@@ -124,6 +132,14 @@ impl<M: StateMachine> StateMachine for Stalling<M> {
 
     fn location(&self) -> DataLocation {
         self.machine.location()
+    }
+
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        self.machine.has_data(context)
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        self.machine.history_id()
     }
 
     fn row_families(&self) -> Option<Vec<&str>> {

@@ -1,6 +1,9 @@
 //! Restarts, empty directories and `init`.
 
+use std::io::{Read, Write};
+
 use raft_rocks_grpc::{ErrorKind, Node, Phase};
+use raft_rocks_node::{Context, DataLocation, MachineResult, StateMachine};
 
 use crate::cluster::{customize, fast_options, prepared};
 use crate::logging::warning;
@@ -153,4 +156,38 @@ async fn clusters_of_one_with_common_seeds_report_each_other() {
         .await;
         assert_eq!(node.status().voters(), [*number]);
     }
+}
+
+/// An empty node would otherwise wait for `init` or for a cluster, although neither can start it.
+#[tokio::test]
+async fn empty_node_refuses_a_durable_machine_without_has_data_at_once() {
+    struct Incomplete;
+
+    impl StateMachine for Incomplete {
+        type Output = ();
+
+        fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+            Ok(())
+        }
+
+        fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+            Ok(())
+        }
+
+        fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+            Ok(())
+        }
+
+        fn location(&self) -> DataLocation {
+            DataLocation::Store
+        }
+    }
+
+    let cluster = prepared(1);
+
+    let started = Node::start(cluster.dir(1), Incomplete, cluster.options(1)).await;
+
+    assert_fails(started, ErrorKind::InvalidInput, "StateMachine::has_data");
+    let corrected = Node::start(cluster.dir(1), Counter, cluster.options(1)).await;
+    corrected.unwrap().shutdown().await.unwrap();
 }

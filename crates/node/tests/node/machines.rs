@@ -35,6 +35,10 @@ impl StateMachine for Rows {
         DataLocation::Store
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        Ok(context.stored()?.scan(FAMILY, ..)?.next().is_some())
+    }
+
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<usize> {
         let value = if command == b"large" {
             vec![7; MIB as usize]

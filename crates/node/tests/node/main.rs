@@ -42,6 +42,7 @@ mod proposals;
 mod random;
 mod ranges;
 mod reads;
+mod required_methods;
 mod rows;
 mod scripts;
 mod services;

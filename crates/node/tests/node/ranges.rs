@@ -99,6 +99,10 @@ impl StateMachine for Modelled {
         DataLocation::Store
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        Ok(context.stored()?.scan(FAMILY, ..)?.next().is_some())
+    }
+
     fn apply(&mut self, _: &[u8], context: &mut Context) -> MachineResult<()> {
         if self.rng.u8(..4) == 0 {
             self.check_scans(context)?;

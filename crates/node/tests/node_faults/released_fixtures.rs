@@ -90,6 +90,14 @@ impl<const IS_EXTERNAL: bool> StateMachine for Text<IS_EXTERNAL> {
         }
     }
 
+    fn has_data(&self, _: &Context<'_>) -> MachineResult<bool> {
+        Ok(!self.text.is_empty())
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        None
+    }
+
     fn sync(&mut self, index: u64) -> MachineResult<bool> {
         self.save(index)?;
         Ok(IS_EXTERNAL)
@@ -142,6 +150,12 @@ impl StateMachine for TextInStore {
 
     fn location(&self) -> DataLocation {
         DataLocation::Store
+    }
+
+    fn has_data(&self, context: &Context<'_>) -> MachineResult<bool> {
+        Ok(context
+            .get(LINES, "text")?
+            .is_some_and(|text| !text.is_empty()))
     }
 }
 

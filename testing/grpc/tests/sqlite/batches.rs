@@ -56,6 +56,14 @@ impl StateMachine for Variant {
         self.database.location()
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        self.database.has_data(context)
+    }
+
+    fn history_id(&self) -> Option<u64> {
+        self.database.history_id()
+    }
+
     fn check_command(&self, command: &mut Vec<u8>) -> MachineResult<()> {
         self.database.check_command(command)
     }

@@ -11,7 +11,7 @@ use super::MachineTester;
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::machine::context::{Context, WriteMode};
-use crate::machine::{self, DataLocation, MachineResult, StateMachine, into_node_result};
+use crate::machine::{self, DataLocation, MachineResult, StateMachine, answers, into_node_result};
 use crate::random::random_id;
 
 /// The most commands after which the check restarts and restores. Each costs several runs.
@@ -37,8 +37,9 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
     /// store in the system's temporary directory.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] names the first difference and its likely cause. Other errors
-    /// are those of the machine and of the store.
+    /// [`ErrorKind::InvalidInput`] names the first difference and its likely cause, or a method
+    /// that a [start requires](crate::DurableNode::check_machine). Other errors are those of the
+    /// machine and of the store.
     pub fn check<V: PartialEq + Debug>(
         new_machine: impl Fn() -> M,
         commands: &[impl AsRef<[u8]>],
@@ -76,6 +77,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
             rows: Vec::new(),
         };
 
+        check.check_methods()?;
         check.record_first_run()?;
         let second_run = check.new_run()?;
         check.finish_and_compare(second_run, "a second run", DETERMINISM)?;
@@ -237,6 +239,14 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
             }
         }
         Ok(rows)
+    }
+
+    /// Refuses a machine that no node would start.
+    fn check_methods(&self) -> Result<()> {
+        let mut tester = self.new_run()?;
+        tester.call(WriteMode::Refused, |machine, context| {
+            answers::check(machine, context)
+        })
     }
 
     /// Applies all commands, and records the results that the other runs must match.

@@ -172,11 +172,11 @@ fn adopted_store_takes_the_id_of_its_data() {
 fn cluster_that_begins_with_the_data_of_another_gets_its_own_id() {
     let former_id = stored_id(&mut written(1), 1).unwrap();
     let data = format!(r#"[0,{{"x":7}},{former_id}]"#);
-    let mut cluster = Cluster::without_nodes(Place::File);
+    let mut cluster = Cluster::without_nodes(Place::UnsyncedFile);
     put_data(&mut cluster, 1, data.as_bytes());
     cluster.bootstrap(1);
 
-    // A power cut can take the data back to its first state.
+    // A power cut can take unsynced data back to its first state.
     put_data(&mut cluster, 1, data.as_bytes());
     cluster.start(1, Node::restart).unwrap();
     write(&mut cluster, 3);

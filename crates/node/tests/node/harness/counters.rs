@@ -333,6 +333,14 @@ impl StateMachine for Machine {
         }
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        if self.place.is_in_store() {
+            let first_row = context.stored()?.scan(FAMILY, ..)?.next().transpose()?;
+            return Ok(first_row.is_some());
+        }
+        Ok(!self.counters.is_empty())
+    }
+
     fn history_id(&self) -> Option<u64> {
         self.history_id
     }

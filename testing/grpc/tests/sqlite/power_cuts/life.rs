@@ -255,6 +255,10 @@ impl StateMachine for Marked {
         self.database.location()
     }
 
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        self.database.has_data(context)
+    }
+
     fn history_id(&self) -> Option<u64> {
         self.database.history_id()
     }
