@@ -47,9 +47,13 @@ impl RaftMachineStorage {
     }
 
     /// Records that the state machine has applied all entries up to `index`, which also marks them
-    /// as committed. Write the machine's data in the same [`batch`](Self::batch), or before. A
-    /// machine in memory gains nothing from this call, because it [restarts](Self::start_node) from
-    /// its snapshot.
+    /// as committed.
+    ///
+    /// Write data in this store in the same [`batch`](Self::batch) as the index, because a kill
+    /// between two writes would repeat or lose commands. Only
+    /// [external data](crate::StateIndex::External), which stores its own index, is synced before
+    /// this call. A machine in memory gains nothing from the call, because it
+    /// [restarts](Self::start_node) from its snapshot.
     ///
     /// # Errors
     /// Nothing was written after these errors:
@@ -61,9 +65,12 @@ impl RaftMachineStorage {
     }
 
     /// Records that the state machine has durably applied all entries up to `applied`, and stores
-    /// the configuration at this index. Write the machine's data in the same
-    /// [`batch`](Self::batch), or sync it before. After a change that raft-rs or the application
-    /// has rejected, pass the unchanged configuration.
+    /// the configuration at this index. After a change that raft-rs or the application has
+    /// rejected, pass the unchanged configuration.
+    ///
+    /// Write data in this store in the same [`batch`](Self::batch) as the index. Only
+    /// [external data](crate::StateIndex::External), which stores its own index, is synced before
+    /// this call.
     ///
     /// A machine in memory calls [`create_snapshot`](Self::create_snapshot) instead, and applies
     /// the later configuration changes again after a [restart](Self::start_node). No method stores
