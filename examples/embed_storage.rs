@@ -26,8 +26,8 @@ const KEPT_ENTRIES: u64 = 5;
 
 /// The state machine, in memory. Each command is appended to the text.
 #[derive(Default)]
-struct State {
-    text: Vec<u8>,
+pub(crate) struct State {
+    pub text: Vec<u8>,
     /// The last entry that the text contains.
     index: u64,
 }
@@ -47,7 +47,7 @@ impl State {
 /// One member of a group. After an error, drop it and start it again.
 pub(crate) struct Node {
     pub raw: RawNode<RaftMachineStorage>,
-    state: State,
+    pub state: State,
     catch_ups: CatchUps,
 }
 

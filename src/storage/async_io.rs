@@ -28,33 +28,76 @@ impl RaftMachineStorage {
     /// once. `on_durable` gets `Ok` when the `persisted_messages` may be sent and
     /// `RawNode::on_persist_ready` may be called; [`Batch::submit`] has the callback's rules.
     ///
-    /// ```
-    /// # use raft_rocks::{RaftMachineStorage, StoreOptions};
-    /// # use std::sync::mpsc;
-    /// # let dir = tempfile::tempdir()?;
-    /// # let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
-    /// # storage.bootstrap((vec![1], vec![]), b"")?;
-    /// # let logger = slog::Logger::root(slog::Discard, slog::o!());
-    /// # let (config, state) = (raft_rocks::raft_config(1), raft_rocks::StateIndex::Memory(1));
-    /// # let mut node = storage.clone().start_node(&config, state, &logger)?;
-    /// let (persisted, reports) = mpsc::channel();
-    /// node.campaign()?;
-    /// let mut ready = node.ready();
-    /// // (examples/embed_async.rs also sends the other messages, and applies entries)
-    /// let number = ready.number();
-    /// let messages = ready.take_persisted_messages();
-    /// storage.submit_ready(&ready, move |result| {
-    ///     // The raft thread may be gone.
-    ///     let _ = persisted.send((number, messages, result));
-    /// })?;
-    /// node.advance_append_async(ready);
+    /// These methods make the `Node` of the [first page](crate#example) asynchronous. Use a new
+    /// channel for each start. All messages wait for their write here; `examples/embed_async.rs`
+    /// lets a leader send during its write.
     ///
-    /// // Later, on the raft thread:
-    /// let (number, messages, result) = reports.recv()?;
-    /// result?; // After an error: stop the node.
-    /// node.on_persist_ready(number);
-    /// # drop(messages); // Send them now.
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    /// # use raft_rocks::raft::eraftpb::{Entry, Message};
+    /// # use raft_rocks::raft::{RawNode, StateRole};
+    /// # use raft_rocks::RaftMachineStorage;
+    /// # type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+    /// # struct Node { raw: RawNode<RaftMachineStorage>, text: String }
+    /// # impl Node {
+    /// #     fn tick(&mut self) {}
+    /// #     fn apply(&mut self, _: &Entry) -> Result<()> { Ok(()) }
+    /// #     fn compact(&mut self) -> Result<()> { Ok(()) }
+    /// # }
+    /// # fn restore(_: &RaftMachineStorage) -> Result<(u64, String)> { Ok(Default::default()) }
+    /// use std::sync::mpsc::Sender;
+    ///
+    /// /// The number of a Ready, its messages, and the result of its write.
+    /// type Written = (u64, Vec<Message>, raft_rocks::Result<()>);
+    ///
+    /// impl Node {
+    ///     /// Submits each Ready. Pass all that `done` receives to `on_written`, on this thread.
+    ///     fn submit_readies(&mut self, done: &Sender<Written>) -> Result<()> {
+    ///         while self.raw.has_ready() {
+    ///             let mut ready = self.raw.ready();
+    ///             let number = ready.number();
+    ///             let mut messages = ready.take_messages();
+    ///             messages.extend(ready.take_persisted_messages());
+    ///             let done = done.clone();
+    ///             self.raw.store().submit_ready(&ready, move |result| {
+    ///                 // The node may be gone.
+    ///                 let _ = done.send((number, messages, result));
+    ///             })?;
+    ///
+    ///             let has_snapshot = !ready.snapshot().is_empty();
+    ///             let committed = ready.take_committed_entries();
+    ///             self.raw.advance_append_async(ready);
+    ///
+    ///             // raft-rs cannot count a snapshot as applied before it is durable.
+    ///             if has_snapshot {
+    ///                 self.raw.store().wait_until_durable()?;
+    ///                 self.raw.on_persist_ready(number);
+    ///                 (_, self.text) = restore(self.raw.store())?;
+    ///             }
+    ///
+    ///             for entry in &committed {
+    ///                 self.apply(entry)?;
+    ///             }
+    ///             self.raw.advance_apply();
+    ///         }
+    ///         self.compact()
+    ///     }
+    ///
+    ///     fn on_written(&mut self, written: Written, send: impl FnMut(Message)) -> Result<()> {
+    ///         let (number, messages, result) = written;
+    ///         result?;
+    ///         self.raw.on_persist_ready(number);
+    ///         messages.into_iter().for_each(send);
+    ///         Ok(())
+    ///     }
+    ///
+    ///     /// Replaces `tick`, because raft-rs requires a durable log from a new leader.
+    ///     fn tick_if_safe(&mut self) {
+    ///         let log = &self.raw.raft.raft_log;
+    ///         if self.raw.raft.state == StateRole::Leader || log.persisted == log.last_index() {
+    ///             self.tick();
+    ///         }
+    ///     }
+    /// }
     /// ```
     ///
     /// # Errors

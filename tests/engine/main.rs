@@ -31,6 +31,8 @@ mod contract;
 mod defaults;
 mod deleted_ranges;
 mod directories;
+#[cfg(all(feature = "metrics", target_os = "linux"))]
+mod documented_loops;
 mod errors;
 mod events;
 mod families;
