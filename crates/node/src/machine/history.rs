@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::machine::{DataLocation, StateMachine};
+use crate::membership::identity::BOOTSTRAP_INDEX;
 use crate::random::random_number;
 
 /// The name of the metadata record. It is not a part of the identity, which a forced cluster
@@ -53,16 +54,17 @@ impl History {
             ..History::default()
         };
 
-        // A new group can begin with the former data of another one, and must not inherit its id.
-        let has_log = storage.log_range().end > 1;
-        let found = match machine.history_id() {
-            Some(found) if has_log => found,
-            _ => return Ok(history),
+        let Some(found) = machine.history_id() else {
+            return Ok(history);
         };
+
+        // A new group can begin with the former data of another one, and must not inherit its id.
+        // The data has that id until its first restore has succeeded, or until the first command.
+        let has_applied_entries = applied_index > BOOTSTRAP_INDEX;
 
         match history.id() {
             // The store is adopted, or is from an older build, so it has no evidence.
-            None => {
+            None if has_applied_entries => {
                 history.ids.insert(found);
                 history.is_unsaved = true;
             }
@@ -74,7 +76,7 @@ impl History {
                 );
                 return Err(Error::invalid("machine", reason));
             }
-            Some(_) => {}
+            _ => {}
         }
         Ok(history)
     }

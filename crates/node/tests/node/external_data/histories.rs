@@ -7,7 +7,7 @@ use std::fs;
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::RaftStore;
 use raft_rocks_node::Envelope;
-use raft_rocks_node::ErrorKind::InvalidInput;
+use raft_rocks_node::ErrorKind::{Failed, InvalidInput};
 use raft_rocks_testkit::envelope::Wire;
 
 use super::write;
@@ -183,6 +183,87 @@ fn cluster_that_begins_with_the_data_of_another_gets_its_own_id() {
 
     assert_eq!(cluster.count(1), 10);
     assert!(stored_id(&mut cluster, 1).is_some_and(|id| id != former_id));
+}
+
+/// Returns three stopped nodes, whose data is from `former` and has the index 0.
+fn with_data_of(former: &mut Cluster) -> Cluster {
+    let former_id = stored_id(former, 1).unwrap();
+    let data = format!(r#"[0,{{"x":7}},{former_id}]"#);
+    let mut cluster = Cluster::without_nodes(Place::File);
+    for id in 1..=3 {
+        put_data(&mut cluster, id, data.as_bytes());
+    }
+    cluster
+}
+
+fn bootstrap_one_of_three(cluster: &mut Cluster, id: u64, keeps_history_id: bool) {
+    let bootstrap = |storage, config, mut machine: Machine| {
+        machine.keeps_history_id = keeps_history_id;
+        Node::bootstrap(storage, config, machine, &[1, 2, 3])
+    };
+    cluster.start(id, bootstrap).unwrap();
+}
+
+/// Writes until the log reaches the data of `former`, and asserts that each node refuses that data.
+#[track_caller]
+fn assert_has_own_history(cluster: &mut Cluster, ids: &[u64], former: &mut Cluster) {
+    write(cluster, 9);
+    for &id in ids {
+        assert_ne!(stored_id(cluster, id), stored_id(former, 1));
+
+        put_data(cluster, id, &data_of(former, 1));
+        let start = cluster.start(id, Node::restart);
+        assert_refused(start, InvalidInput, "belongs to another cluster");
+    }
+}
+
+#[test]
+fn cluster_gets_its_own_id_if_a_member_restarts_after_a_failed_restore() {
+    let mut former = written(1);
+    let mut cluster = with_data_of(&mut former);
+    let config = cluster.member(1).config();
+    let mut machine = cluster.member(1).machine();
+    machine.fails_restores = true;
+    let start = Node::bootstrap(cluster.storage(1), config, machine, &[1, 2, 3]);
+    assert_refused(start, Failed, "as commanded");
+
+    cluster.start(1, Node::restart).unwrap();
+    for id in [2, 3] {
+        bootstrap_one_of_three(&mut cluster, id, false);
+    }
+    cluster.node(1).campaign();
+    cluster.settle();
+
+    assert_has_own_history(&mut cluster, &[1, 2, 3], &mut former);
+}
+
+/// Node 1 restarts before the election.
+#[test]
+fn cluster_gets_its_own_id_if_its_data_keeps_the_former_one_through_the_restore() {
+    let mut former = written(1);
+    let mut cluster = with_data_of(&mut former);
+    for id in 1..=3 {
+        bootstrap_one_of_three(&mut cluster, id, true);
+    }
+
+    cluster.start(1, Node::restart).unwrap();
+    cluster.node(1).campaign();
+    cluster.settle();
+
+    assert_has_own_history(&mut cluster, &[1, 2, 3], &mut former);
+}
+
+/// The store of an earlier release has the node's identity, but no id.
+#[test]
+fn store_without_an_id_takes_that_of_its_data_at_a_restart() {
+    let mut cluster = written(1);
+    let id = stored_id(&mut cluster, 1);
+    delete_record(&mut cluster, 1, RECORD);
+
+    cluster.start(1, Node::restart).unwrap();
+    write(&mut cluster, 3);
+
+    assert_eq!(stored_id(&mut cluster, 1), id);
 }
 
 /// The first run draws its ids. The others have each order of the two.

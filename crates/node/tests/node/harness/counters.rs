@@ -93,6 +93,10 @@ pub struct Machine {
     pub index: u64,
     /// The id that came with that index.
     pub history_id: Option<u64>,
+    /// Whether a restore without an id leaves the former one.
+    pub keeps_history_id: bool,
+    /// Whether each restore fails before its first change.
+    pub fails_restores: bool,
     /// Whether a command awaits the end of its batch.
     pub has_open_batch: bool,
     counters: Counters,
@@ -122,6 +126,8 @@ impl Machine {
             file,
             index,
             history_id,
+            keeps_history_id: false,
+            fails_restores: false,
             has_open_batch: false,
             counters,
             ballast,
@@ -300,6 +306,9 @@ impl StateMachine for Machine {
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
         assert!(!self.has_open_batch);
+        if self.fails_restores {
+            return Err("as commanded".into());
+        }
         if self.place == Place::Rows {
             return CounterRows.restore(snapshot, context);
         }
@@ -315,7 +324,9 @@ impl StateMachine for Machine {
         std::io::copy(&mut snapshot, &mut std::io::sink())?;
 
         self.restores += 1;
-        self.history_id = context.history_id();
+        if context.history_id().is_some() || !self.keeps_history_id {
+            self.history_id = context.history_id();
+        }
         self.changed(context.index(), false);
         Ok(())
     }
