@@ -27,6 +27,7 @@
 //! Each uses only those above it, and neither kind of database uses the other.
 //!
 //! - [`rocks`] holds RocksDB's handle, chooses its options, and measures the column families.
+//! - [`incarnation`] tells a store from its copies.
 //! - [`signals`] passes events and the close between threads.
 //! - [`health`] finds corrupt SST files, and keeps RocksDB from compacting them.
 //! - [`wal`] writes and syncs, and poisons the store after a failure.
@@ -44,6 +45,7 @@ mod borrowed;
 mod door;
 mod flushes;
 mod health;
+mod incarnation;
 pub(crate) mod open;
 mod own;
 mod parts;
@@ -57,6 +59,7 @@ mod wal;
 pub(crate) use self::door::reclaimer::Reclaimer;
 pub(crate) use self::door::{Database, Db};
 pub use self::health::scrub::ScrubPosition;
+pub(crate) use self::incarnation::Incarnation;
 #[cfg(feature = "tools")]
 pub(crate) use self::own::fifo;
 pub(crate) use self::own::segments::POINT_DELETES_MAX;

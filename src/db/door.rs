@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use crate::config::StoreOptions;
 use crate::db::borrowed::Borrowed;
+use crate::db::incarnation::Incarnation;
 #[cfg(feature = "tools")]
 use crate::db::own::corrupt_states;
 use crate::db::own::upkeep::chores::OwnChores;
@@ -28,7 +29,9 @@ use crate::db::reclaim::tombstones::TombstoneCosts;
 use crate::error::{Error, Result};
 #[cfg(feature = "tools")]
 use crate::files::lock::Lock;
+use crate::files::paths::MOVE_FILE;
 use crate::files::sync_marker::slot::MarkerRecord;
+use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
 use crate::rows::encoder::RowEncoder;
 use crate::rows::owners::FamilyOwners;
@@ -40,6 +43,8 @@ pub type Database = rocksdb::DB;
 /// The database that all groups of a store share.
 pub(crate) struct Db {
     kind: Kind,
+    /// Known from [`Db::start`] on.
+    pub incarnation: Incarnation,
     owners: FamilyOwners,
     row_encoder: RowEncoder,
     tombstone_costs: TombstoneCosts,
@@ -96,6 +101,7 @@ impl Db {
     fn of(kind: Kind) -> Self {
         Db {
             kind,
+            incarnation: Incarnation::default(),
             owners: FamilyOwners::default(),
             row_encoder: RowEncoder::default(),
             tombstone_costs: TombstoneCosts::default(),
@@ -124,6 +130,13 @@ impl Db {
     /// directory then poisons the store, and its files obey the admission rule. Also creates the
     /// reserve files.
     pub(crate) fn start(&mut self, snapshots: &mut SnapshotDir) -> Result<()> {
+        // An own database is a subdirectory of its store. A borrowed one is the application's.
+        let move_file = match self.kind {
+            Kind::Own(_) | Kind::ReadOnly(_) => self.path().with_file_name(MOVE_FILE),
+            Kind::Borrowed(_) => snapshots.path().join(MOVE_FILE),
+        };
+        self.incarnation = Incarnation::read(self.record(keys::FORMAT)?, self.path(), move_file)?;
+
         let parts = match &mut self.kind {
             Kind::Own(own) => &mut own.parts,
             Kind::Borrowed(borrowed) => &mut borrowed.parts,

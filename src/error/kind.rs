@@ -86,6 +86,8 @@ impl ErrorKind {
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
             | Reason::UnrestoredBackup { .. }
+            | Reason::CopiedStore { .. }
+            | Reason::RestoredStore
             | Reason::WalDirMissing { .. }
             | Reason::StillOpen { .. }
             | Reason::Gap { .. }

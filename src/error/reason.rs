@@ -218,6 +218,23 @@ pub enum Reason {
         path: PathBuf,
     },
 
+    /// The group last ran in another directory, and the move is not confirmed. Nothing was written.
+    #[error(
+        "the store is a copy in a new directory, and may lack later votes and entries; replace its node by one \
+         with a new id; or, if this is the newest copy and the original will never run again, confirm the move: \
+         call RaftStore::confirm_move, or create the empty file {} and start again", move_file.display()
+    )]
+    CopiedStore {
+        /// The file that confirms the move.
+        move_file: PathBuf,
+    },
+
+    /// The group last ran under another store id. Nothing was written.
+    #[error(
+        "the store is a restored copy, or was repaired with a loss, and may lack later votes and entries"
+    )]
+    RestoredStore,
+
     /// The directory of the store's WALs does not exist: its device is not mounted, empty, or that
     /// of another store. The open changed no file.
     #[error(
@@ -580,6 +597,10 @@ impl Reason {
             Reason::AcknowledgedWritesLost { .. } => Some(
                 "do not start this node, which might vote twice; replace it with a new node that has \
                  a new id",
+            ),
+            Reason::RestoredStore => Some(
+                "start a new node on an empty store, under an id that the group has never had, or \
+                 pass the state to bootstrap for a new group",
             ),
             _ => None,
         }

@@ -1,4 +1,5 @@
-//! The things that a reason can name: foreign data, an operation of RocksDB, and corrupt data.
+//! The things that a reason can name: foreign data, an operation of RocksDB, corrupt data, and
+//! the provenance of a store.
 
 use std::fmt;
 
@@ -132,4 +133,17 @@ impl fmt::Display for CorruptionKind {
             CorruptionKind::Database | CorruptionKind::CurrentMissing => "database",
         })
     }
+}
+
+/// The relation of a store to the one in which a group last ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Provenance {
+    /// It is the same store as far as can be told, or its move is
+    /// [confirmed](crate::RaftStore::confirm_move). So is that of a group that has never run.
+    Original,
+    /// It is a copy in a new directory, and may lack later votes and entries of its original.
+    Copy,
+    /// It has a new [id](crate::RaftStore::store_id), after a restore or a repair that loses data.
+    Restored,
 }

@@ -68,3 +68,14 @@ pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
     }
     Ok(len)
 }
+
+/// Returns the creation time of a file in nanoseconds since 1970, if its file system records one.
+/// A rename keeps that time, and on Linux no copy can.
+pub(crate) fn creation_nanos(metadata: &std::fs::Metadata) -> Option<u64> {
+    let created = metadata.created().ok()?;
+    let nanos = created
+        .duration_since(std::time::UNIX_EPOCH)
+        .ok()?
+        .as_nanos();
+    u64::try_from(nanos).ok().filter(|nanos| *nanos != 0)
+}

@@ -10,6 +10,8 @@ pub(crate) const LOCK_FILE: &str = "lock";
 pub(crate) const CORRUPTION_FILE: &str = "corrupt";
 /// The empty file that marks a backup until it is restored.
 pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
+/// The empty file with which an operator confirms the move of a store.
+pub(crate) const MOVE_FILE: &str = "move-confirmed";
 /// The file that keeps space for an open on a full disk.
 pub(crate) const RESERVE_FILE: &str = "reserve";
 /// The only entry in the root of a new ext4 file system.

@@ -33,11 +33,10 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::changes::{make_dir, remove_dir, remove_file, sync_dir, write_whole};
-use crate::files::listing::{canonical, list_if_present};
+use crate::files::listing::{canonical, creation_nanos, list_if_present};
 use crate::files::lock::Lock;
 use crate::files::paths::DATABASE_DIR;
 use crate::files::random::random_id;
@@ -230,7 +229,7 @@ struct Owner {
     /// The inode of the database directory.
     inode: u64,
     /// The creation time of that directory since 1970, or 0 if its file system records none.
-    creation_nanos: u128,
+    creation_nanos: u64,
     /// The device of the database directory. It tells the store from its image in a snapshot of the
     /// file system, which has the same id. It is not stored, because it can change at a reboot.
     device: u64,
@@ -247,13 +246,9 @@ impl Owner {
             _ => Error::io("find", &database, e),
         })?;
 
-        let creation_time = metadata.created().ok();
-        let since_epoch = creation_time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let creation_nanos = since_epoch.unwrap_or_default().as_nanos();
-
         Ok(Owner {
             inode: metadata.ino(),
-            creation_nanos,
+            creation_nanos: creation_nanos(&metadata).unwrap_or(0),
             device: metadata.dev(),
             path: canonical(dir)?,
         })

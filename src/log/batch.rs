@@ -28,6 +28,7 @@ pub(crate) mod encode;
 pub(crate) mod encoded;
 pub(crate) mod extension;
 pub(crate) mod members;
+mod owner;
 mod ready;
 pub(crate) mod request;
 mod states;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::error::{Error, Reason, Result};
 use crate::format::record::{ConfState, CreationId, HardState, Owner, SnapshotFile};
 use crate::log::member_history::MemberHistory;
-use crate::log::safeguards::{self, DataPlace, Declaration, Import, Safeguards, StartedNode};
+use crate::log::safeguards::{DataPlace, Declaration, Import, Safeguards};
 use crate::log::stored_snapshot::StoredSnapshot;
 use crate::log::term_index::TermIndex;
 
@@ -37,8 +37,10 @@ pub(crate) struct GroupState {
     pub snapshot: Option<Arc<StoredSnapshot>>,
     pub member_history: Arc<MemberHistory>,
     pub safeguards: Safeguards,
-    /// The last node that `start_node` has started in this process.
-    pub started_node: Option<StartedNode>,
+    /// The last node that was admitted in this process.
+    pub admitted: Option<Owner>,
+    /// Whether `start_node` has started a node in this process.
+    pub is_started: bool,
 }
 
 /// A violated invariant of a [`GroupState`], described for an error message.
@@ -61,7 +63,8 @@ impl GroupState {
             snapshot: None,
             member_history: Arc::default(),
             safeguards: Safeguards::default(),
-            started_node: None,
+            admitted: None,
+            is_started: false,
         }
     }
 
@@ -87,7 +90,7 @@ impl GroupState {
     /// Returns whether a started node has stored entries, but not yet their term.
     #[inline]
     pub(crate) fn lacks_term_of_started_node(&self) -> bool {
-        self.is_term_behind() && self.started_node.is_some()
+        self.is_term_behind() && self.is_started
     }
 
     /// Returns the hard state for a starting node, whose term is at least that of its last entry.
@@ -109,45 +112,24 @@ impl GroupState {
     /// Notes that a started node has the stored members, so that no write can replace them without
     /// a configuration change. A group without voters has yet to learn its members.
     pub(crate) fn observe_stored_members(&mut self) {
-        if self.started_node.is_some() && !self.conf_state.voters.is_empty() {
+        if self.is_started && !self.conf_state.voters.is_empty() {
             Arc::make_mut(&mut self.member_history).observe_stored(self.applied, &self.conf_state);
         }
-    }
-
-    /// Refuses a node that could vote twice in a term if it started on this group.
-    pub(crate) fn check_identity(&self, starting: Owner) -> Result<()> {
-        let Some(owner) = self.safeguards.owner else {
-            return Ok(());
-        };
-        let id = starting.node;
-        let members = &self.conf_state;
-
-        // A joining node can vote before it knows any member.
-        let is_unknown_voter =
-            members.voters.is_empty() && self.hard_state.vote != raft::INVALID_ID;
-        if id != owner.node && (members.contains(id) || is_unknown_voter) {
-            return Err(safeguards::store_of_other_node(id, owner.node));
-        }
-
-        let first_change = self.unapplied_changes.first();
-        let has_committed_change = first_change.is_some_and(|index| *index <= self.commit());
-        let is_only_member = members.contains(id)
-            && members.ids().all(|member| member == id)
-            && !has_committed_change;
-        if id == owner.node && starting != owner && !is_only_member {
-            return Err(safeguards::restored_store(id));
-        }
-        Ok(())
     }
 
     /// Takes over a caller's statement.
     pub(crate) fn declare(&mut self, declaration: Declaration) {
         match declaration {
-            Declaration::Start(node) => {
-                self.started_node = Some(node);
-                self.hard_state = self.starting_hard_state();
+            Declaration::Guest(node) => self.admitted = Some(node),
+            Declaration::Owner(node) => {
+                self.admitted = Some(node);
+                self.safeguards.owner = Some(node);
+            }
+            Declaration::Data(place) => self.safeguards.data = Some(place),
+            Declaration::Start => {
+                self.is_started = true;
                 self.safeguards.import = None;
-                self.safeguards.record_started_node(node, &self.conf_state);
+                self.hard_state = self.starting_hard_state();
                 self.observe_stored_members();
             }
             Declaration::RequiresImports(true) => self.safeguards.requires_imports = true,
@@ -181,11 +163,34 @@ impl GroupState {
 
     /// Refuses to let a started node continue on rows that are not at the applied index.
     pub(crate) fn check_rows_are_usable(&self) -> Result<()> {
-        match (self.started_node, self.safeguards.import) {
-            (Some(node), Some(import)) if node.data == DataPlace::Store => {
-                Err(import.refusal(self.snapshot_index()))
-            }
+        let uses_rows = self.is_started && self.safeguards.data == Some(DataPlace::Store);
+        match self.safeguards.import {
+            Some(import) if uses_rows => Err(import.refusal(self.snapshot_index())),
             _ => Ok(()),
+        }
+    }
+
+    /// Refuses to lose the entries up to `index` for a state in memory that no snapshot has reached.
+    pub(crate) fn check_restartable_without(&self, index: u64) -> Result<()> {
+        if self.safeguards.data != Some(DataPlace::Memory) || index <= self.snapshot_index() {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "it is in memory, so its restart needs a stored snapshot that covers the deleted \
+             entries up to {index}; call create_snapshot first and keep that snapshot, or start the \
+             node with the StateIndex of a durable state"
+        );
+        Err(Error::invalid("state", reason))
+    }
+
+    /// Makes the admitted node the owner if `is_named` says that the group has named its id.
+    pub(crate) fn take_over_if(&mut self, is_named: impl FnOnce(&Self, u64) -> bool) {
+        if let Some(node) = self.admitted
+            && self.safeguards.owner != Some(node)
+            && is_named(self, node.node)
+        {
+            self.safeguards.owner = Some(node);
         }
     }
 

@@ -53,12 +53,6 @@ impl MemberHistory {
         self.observed.insert(applied, Some(members.clone()));
     }
 
-    /// Returns whether the change at `index` is the last one that the applied index has passed, and
-    /// `apply_conf_change` has not seen it.
-    pub(crate) fn is_last_recorded_change(&self, index: u64) -> bool {
-        self.observed.last_key_value() == Some((&index, &None))
-    }
-
     /// Notes a change of a group with this `applied` index and these `unapplied_changes`.
     pub(crate) fn observe(
         &mut self,
@@ -67,12 +61,12 @@ impl MemberHistory {
         unapplied_changes: &[u64],
     ) {
         // A snapshot has overtaken the change, so its result says nothing about later indexes.
-        if change.index <= applied && !self.is_last_recorded_change(change.index) {
+        if change.index <= applied {
             return;
         }
 
         let index_before = change.index - 1;
-        if change.index > applied && self.observed_at(index_before, unapplied_changes).is_none() {
+        if self.observed_at(index_before, unapplied_changes).is_none() {
             let since = last_change_up_to(index_before, unapplied_changes).unwrap_or(applied);
             self.observed.insert(since, Some(change.before));
         }

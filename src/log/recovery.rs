@@ -242,7 +242,8 @@ fn load_with(
         snapshot,
         member_history: Arc::new(MemberHistory::of(first.former_members)),
         safeguards,
-        started_node: None,
+        admitted: None,
+        is_started: false,
     };
 
     metadata::verify(db, group)?;

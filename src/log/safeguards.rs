@@ -5,13 +5,19 @@
 //! written. It never decides by a user's bytes, and a read changes nothing.
 
 use crate::error::Error;
-use crate::format::record::{AppliedConfState, ConfState, Owner};
+use crate::format::record::{AppliedConfState, Owner};
 
 /// A statement of a caller about its group.
 #[derive(Clone, Copy)]
 pub(crate) enum Declaration {
-    /// `start_node` has started this node.
-    Start(StartedNode),
+    /// This node has been admitted. It becomes the owner once the group names it.
+    Guest(Owner),
+    /// This node has been admitted, and is the owner from now on.
+    Owner(Owner),
+    /// The node keeps its data in this place.
+    Data(DataPlace),
+    /// `start_node` has created the `RawNode`.
+    Start,
     /// Whether each installed snapshot is an export that has to be imported.
     RequiresImports(bool),
     /// An import has begun while the snapshot with this index was stored.
@@ -24,16 +30,17 @@ pub(crate) enum Declaration {
 /// it when it writes that record, so no fact can outlive a change of the members.
 ///
 /// Invariants:
-/// 1. A started node that is a stored member is the `owner`. Any other node takes the place of no
-///    earlier owner, so a start under a mistyped id does not lock the right one out.
+/// 1. An admitted node is the `owner` from the first write that names it as a member, or from its
+///    first vote in a group without members. Until then it takes the place of no earlier owner, so
+///    a start under a mistyped id does not lock the right one out.
 /// 2. The `owner` reaches the WAL before any vote of its node, and therefore needs no sync.
 /// 3. `import` concerns the stored snapshot, and ends with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Safeguards {
-    /// The node whose votes the group holds.
+    /// The node whose votes the group holds, and the store in which it last ran.
     pub owner: Option<Owner>,
-    /// Whether the last started node has kept its data in another database.
-    pub has_external_data: bool,
+    /// The place of the last started node's data.
+    pub data: Option<DataPlace>,
     pub requires_imports: bool,
     /// `None` while the rows are at the applied index.
     pub import: Option<Import>,
@@ -48,19 +55,32 @@ pub(crate) enum Import {
     Behind,
 }
 
-/// A node that `start_node` has started in this process.
+/// The place of a state machine's data. The numbers are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StartedNode {
-    pub identity: Owner,
-    pub data: DataPlace,
+pub enum DataPlace {
+    /// In memory.
+    Memory = 1,
+    /// In the store.
+    Store = 2,
+    /// In another database.
+    External = 3,
+    /// Outside the store, as are its snapshots. A stored one only marks the start of the log.
+    OtherLibrary = 4,
 }
 
-/// The place of a state machine's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DataPlace {
-    Memory,
-    Store,
-    External,
+impl DataPlace {
+    /// Returns the place in a record. The first release of format 8 knows only external data.
+    pub(crate) fn decode(record: &AppliedConfState) -> Option<Self> {
+        use DataPlace::{External, Memory, OtherLibrary, Store};
+
+        let mut places = [Memory, Store, External, OtherLibrary].into_iter();
+        let numbered = places.find(|place| *place as u32 == record.data_place);
+        numbered.or(record.has_external_data.then_some(External))
+    }
+
+    pub(crate) fn is_external(self) -> bool {
+        matches!(self, DataPlace::External | DataPlace::OtherLibrary)
+    }
 }
 
 impl Safeguards {
@@ -76,8 +96,8 @@ impl Safeguards {
         };
 
         Safeguards {
-            owner: record.owner,
-            has_external_data: record.has_external_data,
+            owner: record.owner.or(record.unnamed_owner),
+            data: DataPlace::decode(record),
             requires_imports: record.requires_imports,
             import,
         }
@@ -86,24 +106,14 @@ impl Safeguards {
     /// Returns a record that has only these facts.
     pub(crate) fn encode(&self, snapshot_index: u64) -> AppliedConfState {
         AppliedConfState {
-            owner: self.owner,
-            has_external_data: self.has_external_data,
+            owner: self.owner.filter(|owner| owner.id().is_some()),
+            unnamed_owner: self.owner.filter(|owner| owner.id().is_none()),
+            has_external_data: self.data.is_some_and(DataPlace::is_external),
+            data_place: self.data.map_or(0, |place| place as u32),
             requires_imports: self.requires_imports,
             unimported_snapshot: self.import.map(|_| snapshot_index),
             is_import_behind: self.import == Some(Import::Behind),
             ..AppliedConfState::default()
-        }
-    }
-
-    /// Copies the facts of the started node to the stored fields, for a write that leaves the group
-    /// with these `members` (invariant 1).
-    pub(crate) fn record_started_node(&mut self, node: StartedNode, members: &ConfState) {
-        self.has_external_data = node.data == DataPlace::External;
-
-        // A joining node can vote before it learns the members.
-        let is_first_of_empty_group = self.owner.is_none() && members.voters.is_empty();
-        if members.contains(node.identity.node) || is_first_of_empty_group {
-            self.owner = Some(node.identity);
         }
     }
 }
@@ -124,23 +134,4 @@ impl Import {
         };
         Error::invalid("state", reason)
     }
-}
-
-/// Returns the error for the start of the node `id` on a group that has the votes of `owner`.
-pub(crate) fn store_of_other_node(id: u64, owner: u64) -> Error {
-    let reason = format!(
-        "the store belongs to node {owner}, and lacks the votes of node {id}; correct the id or the \
-         directory, or start a new node on an empty store; if an earlier start had the wrong id, \
-         start once through with_unchecked_node_id"
-    );
-    Error::invalid("id", reason)
-}
-
-/// Returns the error for the start of the node `id` on its own backup.
-pub(crate) fn restored_store(id: u64) -> Error {
-    let reason = format!(
-        "the store is a restored copy, and lacks the later votes and entries of node {id}; start it \
-         under an id that the group has never had, or pass its state to bootstrap for a new group"
-    );
-    Error::invalid("id", reason)
 }

@@ -96,17 +96,6 @@ impl RaftStore {
         Ok(report)
     }
 
-    /// Returns the groups that a backup would [lack](BackupReport::incomplete_groups), for a store
-    /// without running nodes.
-    ///
-    /// # Errors
-    /// As [`store_id`](Self::store_id).
-    #[cfg(feature = "tools")]
-    #[doc(hidden)]
-    pub fn incomplete_groups(&self) -> Result<Vec<u64>> {
-        report::incomplete_groups(&self.inner.db)
-    }
-
     /// Copies the store to a temporary directory and verifies the copy, which then becomes `dir`.
     fn create_backup(&self, dir: &Path) -> Result<BackupReport> {
         // Only a store with its own database can be backed up. `synced` reads the sync marker, and

@@ -1,14 +1,14 @@
 //! The steps with which a loop applies a committed configuration change, and checks members.
 
-use raft::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryType};
+use raft::eraftpb::{ConfState, Entry};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use super::RaftMachineStorage;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::error::{Error, Result};
-use crate::format::messages::RaftMessage;
+use crate::error::Result;
 use crate::log::batch::members;
+use crate::log::conf_changes::decode_conf_change;
 use crate::log::member_history::ObservedChange;
 
 /// Applies the configuration change in a committed `entry`, and returns the members after it.
@@ -16,8 +16,7 @@ use crate::log::member_history::ObservedChange;
 /// Record the result together with the index of the entry: in a
 /// [snapshot](RaftMachineStorage::create_snapshot), or with
 /// [`set_applied_and_conf_state`](RaftMachineStorage::set_applied_and_conf_state). Both calls then
-/// refuse any other members, for each index up to the next change. If you have recorded the index
-/// before this call, it corrects the stored members.
+/// refuse any other members, for each index up to the next change.
 ///
 /// The call [decodes](decode_conf_change) the change, and adds three steps to
 /// `RawNode::apply_conf_change`:
@@ -55,23 +54,8 @@ pub fn apply_conf_change(
         index: entry.index,
         before: (&before).into(),
         after: (&after).into(),
-    })?;
+    });
     Ok(after)
-}
-
-/// Returns the configuration change in `entry`. A `ConfChange` is converted, and keeps its context.
-///
-/// # Errors
-/// [`ErrorKind::InvalidInput`]: `entry` is a command, or cannot be decoded.
-pub fn decode_conf_change(entry: &Entry) -> Result<ConfChangeV2> {
-    match entry.get_entry_type() {
-        EntryType::EntryConfChangeV2 => decode(entry),
-        EntryType::EntryConfChange => decode(entry).map(into_v2),
-        EntryType::EntryNormal => {
-            let reason = format!("entry {} is a command; check its type first", entry.index);
-            Err(Error::invalid("entry", reason))
-        }
-    }
 }
 
 /// Refuses members with which raft-rs could not start, or could elect no leader.
@@ -86,30 +70,8 @@ pub fn check_members(conf_state: &ConfState) -> Result<()> {
     members::check_members(&conf_state.into())
 }
 
-fn into_v2(old: ConfChange) -> ConfChangeV2 {
-    let mut single = ConfChangeSingle::default();
-    single.change_type = old.change_type;
-    single.node_id = old.node_id;
-
-    let mut change = ConfChangeV2::default();
-    change.changes.push(single);
-    change.context = old.context;
-    change
-}
-
 fn members_of(node: &RawNode<RaftMachineStorage>) -> ConfState {
     node.raft.prs().conf().to_conf_state()
-}
-
-fn decode<C: RaftMessage>(entry: &Entry) -> Result<C> {
-    C::from_bytes(&entry.data).map_err(|error| {
-        let reason = format!(
-            "entry {} has no valid configuration change ({error}); propose changes with \
-             propose_conf_change",
-            entry.index
-        );
-        Error::invalid("entry", reason)
-    })
 }
 
 fn sync_commit(storage: &RaftMachineStorage, entry: &Entry) -> Result<()> {

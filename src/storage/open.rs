@@ -21,7 +21,6 @@ use crate::files::listing::canonical;
 use crate::files::paths::default_snapshot_dir;
 use crate::files::whole_dir::check_directory_path;
 use crate::log::recovery;
-use crate::snapshots::SnapshotDir;
 
 /// The store that a constructor accepts.
 #[derive(Clone, Copy, PartialEq)]
@@ -233,7 +232,7 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     let store_dir = db.path().parent().unwrap_or(dir);
     let default_dir = default_snapshot_dir(store_dir);
     let snapshots = snapshot_dir::open(&db, &options, default_dir)?;
-    RaftStore::start(db, snapshots, options)
+    RaftStore::start(db, snapshots, options)?.confirm_move_by_file()
 }
 
 /// Opens or creates a store in a column family of a *borrowed* database, which the application has
@@ -292,21 +291,20 @@ fn open_borrowed(
     let db = adoption.db();
     expected.check(db, &db.path().join(family), "open_with_db")?;
 
-    let snapshots = adopt_borrowed(&adoption, &options, expected)?;
-    RaftStore::start(adoption.finish(), snapshots, options)
+    adopt_borrowed(adoption, options, expected)
 }
 
-/// Refuses a borrowed family that has lost synced writes. Otherwise prepares it for writes, and
-/// returns its locked snapshot directory, which holds the sync marker.
+/// Refuses a borrowed family that has lost synced writes. Otherwise locks its snapshot directory,
+/// which holds the sync marker, prepares the family for writes, and starts the store.
 fn adopt_borrowed(
-    adoption: &Adoption,
-    options: &StoreOptions,
+    adoption: Adoption,
+    options: StoreOptions,
     expected: Expected,
-) -> Result<SnapshotDir> {
+) -> Result<RaftStore> {
     let db = adoption.db();
     let dir = match &options.snapshot_dir {
         Some(dir) => dir.clone(),
-        None => snapshot_dir::default_of_borrowed(adoption)?,
+        None => snapshot_dir::default_of_borrowed(&adoption)?,
     };
     let history = match adoption.check_history(&dir) {
         // No Raft state is left, and the caller asks for the store of a new node.
@@ -317,17 +315,17 @@ fn adopt_borrowed(
     };
 
     let is_writable = adoption.adopt_family()?;
-    let snapshots = snapshot_dir::open(db, options, dir)?;
+    let snapshots = snapshot_dir::open(db, &options, dir)?;
     if !is_writable {
-        return Ok(snapshots);
+        return RaftStore::start(adoption.finish(), snapshots, options);
     }
 
     if history == History::Abandoned {
         adoption.renew_store_id()?;
-        snapshot_dir::record_owner(db, options)?;
+        snapshot_dir::record_owner(db, &options)?;
     }
     adoption.start_marker(snapshots.path())?;
-    Ok(snapshots)
+    RaftStore::start(adoption.finish(), snapshots, options)?.confirm_move_by_file()
 }
 
 /// Refuses the options that a store cannot honour in a database that the caller has opened.

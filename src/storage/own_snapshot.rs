@@ -21,8 +21,6 @@ pub(super) enum OwnSnapshot<'a> {
 impl OwnSnapshot<'_> {
     /// Checks the snapshot against `log`, and writes large data to a file. `external_index` is the
     /// index that the group's external data had at the start, or 0.
-    ///
-    /// Logs a warning if the snapshot covers a configuration change but still has the old members.
     pub(super) fn prepare(self, log: &RaftLog, external_index: u64) -> Result<IncomingSnapshot> {
         let snapshot = match self {
             OwnSnapshot::InMemory {
@@ -41,7 +39,7 @@ impl OwnSnapshot<'_> {
 
         let record = &snapshot.record;
         check_not_before(record.index, external_index)?;
-        log.warn_of_unchanged_members(record.index, &record.conf_state);
+        log.check_members_are_new(record.index, &record.conf_state)?;
         Ok(snapshot)
     }
 }

@@ -9,7 +9,7 @@ use super::{Group, RaftMachineStorage, SnapshotProducer, SnapshotRequest};
 impl RaftMachineStorage {
     /// Registers the producer of snapshots for followers that need a newer one than is stored;
     /// `None` removes it. With a producer, [`compact`](Self::compact) may go past the stored
-    /// snapshot.
+    /// snapshot, unless the state is in [memory](crate::StateIndex::Memory).
     #[doc(alias = "trigger_snap_unavailable")]
     pub fn set_snapshot_producer(&self, producer: Option<Arc<dyn SnapshotProducer>>) {
         let mut current = self.group.producer.write();

@@ -27,7 +27,7 @@ impl RaftMachineStorage {
     /// Nothing was written after these errors:
     /// - [`ErrorKind::AlreadyExists`]: the group has a term, a configuration or a log.
     /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or
-    ///   has an id twice. Or `data` is an encoded [`SnapshotReference`](crate::SnapshotReference).
+    ///   has an id twice.
     /// - [`ErrorKind::Io`]: the file for large `data` could not be written.
     #[doc(alias("new_with_conf_state", "initialize_with_conf_state"))]
     pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
@@ -112,8 +112,8 @@ impl RaftMachineStorage {
     /// - [`ErrorKind::OutOfDate`]: the stored snapshot is newer.
     /// - [`ErrorKind::Compacted`]: the stored snapshot is not newer, but `index` is compacted.
     /// - [`ErrorKind::InvalidInput`]: `index` is past the log or before the
-    ///   [external data](crate::StateIndex::External), or `apply_conf_change` has shown other
-    ///   members for it. Or `data` is an encoded [`SnapshotReference`](crate::SnapshotReference).
+    ///   [external data](crate::StateIndex::External), or the node has had other members there.
+    ///   Or `data` is the [reference](crate::SnapshotReference) to the stored snapshot.
     /// - [`ErrorKind::Io`]: the file could not be written.
     #[doc(alias = "set_conf_state")]
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
@@ -141,7 +141,7 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
-    /// snapshot and no producer is registered. Nothing was written.
+    /// snapshot while no producer is registered or the state is in memory. Nothing was written.
     pub fn compact(&self, to: u64) -> Result<()> {
         self.batch().compact(to).write()
     }

@@ -11,6 +11,7 @@ use super::{RaftMachineStorage, SnapshotPayload};
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::log::batch::request::Write;
+use crate::log::safeguards::DataPlace;
 use crate::snapshots::writer::{SnapshotWriter, StagedSnapshot};
 
 /// # Snapshots
@@ -68,9 +69,9 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: no producer is registered. Or the snapshot may be the only
-    ///   copy of the state, because no later index is recorded as applied and the group's snapshots
-    ///   are not [redundant](Self::set_snapshots_redundant), or because its rows are not
-    ///   [imported](crate::OwnedFamilies::import). Nothing was written.
+    ///   copy of the state: the state is in memory, its rows are not
+    ///   [imported](crate::OwnedFamilies::import), or no later index is recorded as applied and the
+    ///   group's snapshots are not [redundant](Self::set_snapshots_redundant). Nothing was written.
     /// - [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for [`Batch::write`].
     pub fn discard_snapshot(&self, index: u64) -> Result<()> {
         let stored = self.snapshot_metadata();
@@ -89,7 +90,7 @@ impl RaftMachineStorage {
 
         let safeguards = self.group.log.state(|state| state.safeguards);
         if let Some(import) = safeguards.import
-            && !safeguards.has_external_data
+            && !safeguards.data.is_some_and(DataPlace::is_external)
         {
             return Err(import.refusal(index));
         }
@@ -105,12 +106,11 @@ impl RaftMachineStorage {
         self.group.log.submit_and_wait(write)
     }
 
-    /// Turns off the warning that this group logs if an applied index or a snapshot passes a
-    /// configuration change with unchanged members. The setting lasts until the store is closed.
+    /// Declares that the loop may reject configuration changes, and always records the members that
+    /// raft-rs has. The setting lasts until the store is closed.
     ///
-    /// Call it if you apply changes without [`apply_conf_change`](crate::apply_conf_change), or
-    /// reject some, and always record the members that raft-rs has. The warning is then a false
-    /// alarm.
+    /// Without it, the store refuses to record unchanged members past a change that would alter
+    /// them, unless [`apply_conf_change`](crate::apply_conf_change) has skipped that change.
     pub fn trust_conf_states(&self) {
         self.group
             .log
@@ -125,7 +125,8 @@ impl RaftMachineStorage {
     /// The transport then carries the data: the sender reads it with
     /// [`open_snapshot`](Self::open_snapshot), and the receiver writes it with
     /// [`stage_snapshot`](Self::stage_snapshot). Any handle accepts both forms of a received
-    /// snapshot, and refuses a reference without its [file](Batch::staged_snapshot).
+    /// snapshot, and refuses a reference without its [file](Batch::staged_snapshot). Received data
+    /// counts as a reference only if it encodes one with the index and term of its own snapshot.
     #[must_use]
     pub fn with_snapshot_references(mut self) -> Self {
         self.payload = SnapshotPayload::Reference;

@@ -6,14 +6,16 @@ use raft::eraftpb::EntryType;
 use raft::{Config, RawNode};
 
 use super::RaftMachineStorage;
+use super::admission::Admission;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
-use crate::format::record::{ConfState, Owner};
+use crate::format::record::ConfState;
 use crate::log::batch::request::{Rewind, Write};
 use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
-use crate::log::safeguards::{DataPlace, Declaration, Import, StartedNode};
+use crate::log::safeguards::{DataPlace, Declaration, Import};
+use crate::log::start_rule::StartingNode;
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
@@ -71,8 +73,9 @@ pub enum StateIndex {
     /// The data is in this store, and each write of it has also recorded the
     /// [applied index](RaftMachineStorage::applied_index).
     Store,
-    /// The data is in another database, which has stored this index with it. Store the index of
-    /// each entry, also of an empty one, because a compaction must not pass it.
+    /// The data is in another database, which has stored this index with it. The node returns every
+    /// entry after it. Store the index of each entry, also of an empty one or a configuration
+    /// change, because a compaction or a snapshot must not pass it.
     ///
     /// It may be ahead of the store's applied index, up to the end of the log. The node then starts
     /// at the store's index, because that is where the store knows the members. Skip the commands
@@ -104,9 +107,9 @@ impl RaftMachineStorage {
     /// stored configuration to match. The node then returns the entries after the state again. If
     /// the last entry has a later term than the hard state, the call raises the term.
     ///
-    /// The group records the id of the node, and that of the store, without a sync. An id that is
-    /// not yet a member may start on a copy of another node's store, and is recorded once it is
-    /// one.
+    /// The group records the id of the node, the place of its data, and the identity of the store
+    /// and its directory, without a sync. An id that cannot become a member by any entry of the log
+    /// may start on any store or copy, and is recorded with the first write that names it.
     ///
     /// # Errors
     /// Nothing was written after [`ErrorKind::InvalidInput`]. Its text names the index that the
@@ -117,9 +120,11 @@ impl RaftMachineStorage {
     ///   release has recorded a later configuration change, and no snapshot has this index.
     /// - The state is in the store, but the [import](crate::OwnedFamilies::import) of its snapshot
     ///   is missing or incomplete.
-    /// - The node could vote twice. Its id is that of a member, but the group has recorded another.
-    ///   Or it is the recorded id, the store is a [restored](crate::RaftStore::restore) backup, and
-    ///   the group has other members.
+    /// - The node could vote twice. Its id is or can become that of a member, but the group has
+    ///   recorded another. Or the node is not the only member, and the store is a
+    ///   [restored](crate::RaftStore::restore) backup, or a copy whose move is not
+    ///   [confirmed](crate::RaftStore::confirm_move); [`Error::provenance`] tells which.
+    /// - A driver such as `DurableNode` is running on the group.
     /// - raft-rs refuses `config`, or it has `batch_append`. With that option, raft-rs 0.7 adds
     ///   entries to a queued append even if they do not follow its index (`try_batching`).
     ///
@@ -132,91 +137,95 @@ impl RaftMachineStorage {
         state: StateIndex,
         logger: Logger<'_>,
     ) -> Result<RawNode<Self>> {
-        let log = &self.group.log;
         check_config(config)?;
+        let log = &self.group.log;
         log.check_writable()?;
 
+        // A node on the wrong store has a wrong state too, so the refusal of its id comes first.
         let stored = log.state(GroupState::clone);
-        let identity = Owner::new(config.id, self.store.store_id()?);
-        if self.checks_node_id {
-            stored.check_identity(identity)?;
+        let rewind = plan_rewind(log, &stored, state);
+        let mut members = self.members_of(&stored)?;
+        if let Ok(Some(rewind)) = &rewind {
+            members.add_past(&rewind.conf_state, &log.read_changes(&rewind.conf_changes)?);
         }
 
-        let data = state.place();
-        let state = match state {
-            StateIndex::Memory(_) => state,
-            // Rows that equal the snapshot continue from its index, whatever was applied before.
-            StateIndex::Store => match stored.safeguards.import {
-                None => state,
-                Some(Import::Behind) => StateIndex::Memory(stored.snapshot_index()),
-                Some(missing) => return Err(missing.refusal(stored.snapshot_index())),
-            },
-            StateIndex::External(index) => {
-                StateIndex::External(skip_to_next_command(log, &stored, index)?)
-            }
-        };
+        let admission = self.admit_among(StartingNode::Id(config.id), &members)?;
+        let claim = admission.claim_among(&members, &stored);
+        admission.launch(config, state, rewind?, Some(claim), logger)
+    }
+}
 
-        let index = checked_index(&stored, state)?;
-        if index < stored.applied {
-            rewind(log, &stored, index)?;
+impl Admission {
+    /// Starts the `RawNode` of the admitted node, as [`RaftMachineStorage::start_node`] does. It
+    /// records the place of the data, and leaves the id to [`record`](Self::record).
+    ///
+    /// # Errors
+    /// As `start_node`. [`ErrorKind::InvalidInput`]: `config` has another id than the admitted one.
+    pub fn start_node(
+        &self,
+        config: &Config,
+        state: StateIndex,
+        logger: Logger<'_>,
+    ) -> Result<RawNode<RaftMachineStorage>> {
+        check_config(config)?;
+        if self.id() != Some(config.id) {
+            let reason = "it has another id than the admitted node; pass the same one to admit";
+            return Err(Error::invalid("config", reason));
         }
 
+        let log = &self.storage.group.log;
+        let rewind = plan_rewind(log, &log.state(GroupState::clone), state)?;
+        self.launch(config, state, rewind, None, logger)
+    }
+
+    /// Carries out a start that has passed its checks.
+    fn launch(
+        &self,
+        config: &Config,
+        state: StateIndex,
+        rewind: Option<Rewind>,
+        claim: Option<Declaration>,
+        logger: Logger<'_>,
+    ) -> Result<RawNode<RaftMachineStorage>> {
+        let storage = &self.storage;
+        let log = &storage.group.log;
+        if let Some(rewind) = rewind {
+            write_rewind(log, rewind)?;
+        }
         if let StateIndex::External(index) = state {
-            self.group.external_index.store(index, Ordering::Relaxed);
+            storage.group.external_index.store(index, Ordering::Relaxed);
         }
 
         let mut config = config.clone();
-        config.applied = self.applied_index();
+        config.applied = storage.applied_index();
         if config.max_committed_size_per_ready == raft::NO_LIMIT {
             config.max_committed_size_per_ready = APPLY_BYTES_MAX;
         }
 
         // raft-rs would wrap an error of this wait in one of its own, which has no kind.
-        self.wait_until_durable()?;
-        let node = RawNode::new(&config, self.clone(), logger);
-        let node = node.map_err(|error| start_error(&self, &error))?;
+        storage.wait_until_durable()?;
+        let node = RawNode::new(&config, storage.clone(), logger);
+        let node = node.map_err(|error| start_error(storage, &error))?;
 
         // This write comes last, because `RawNode::new` would wait for its sync.
-        log.declare(Declaration::Start(StartedNode { identity, data }))?;
+        let start = [Declaration::Data(state.place()), Declaration::Start];
+        log.declare(claim.into_iter().chain(start).collect())?;
         log.note_applied_before_node();
         Ok(node)
     }
-
-    /// Returns a handle whose [`start_node`](Self::start_node) accepts any id, also on the store of
-    /// another member and on a restored backup. Its clones do so too, and other handles do not.
-    ///
-    /// **The node can then vote twice in a term.** This is for a driver that records and checks the
-    /// identity of its node by itself, as `DurableNode` does. One such start also corrects the
-    /// record if the first start of a group has had the id of another member.
-    #[must_use]
-    pub fn with_unchecked_node_id(mut self) -> Self {
-        self.checks_node_id = false;
-        self
-    }
 }
 
-/// Returns the last index up to the stored applied one at which the data is the same as at `index`.
-///
-/// A database that records only its commands is behind after each configuration change, and after
-/// the empty entry of each new leader.
-fn skip_to_next_command(log: &RaftLog, stored: &GroupState, mut index: u64) -> Result<u64> {
-    while index < stored.applied && index + 1 >= stored.first_index() {
-        for entry in log.fetch(index + 1, stored.applied + 1, Some(APPLY_BYTES_MAX))? {
-            let is_empty = entry.data.is_empty() && entry.context.is_empty();
-            if entry.get_entry_type() == EntryType::EntryNormal && !is_empty {
-                return Ok(index);
-            }
-            index = entry.index;
-        }
-    }
-    Ok(index)
-}
-
-/// Lowers the stored applied index to `state_index`, and stores the configuration at that index.
+/// Returns the way back to the index of `state`, or `None` if the state has reached the stored
+/// applied index. Refuses a state from which the log cannot continue.
 ///
 /// Only telling raft-rs the lower index would not do. It would apply the configuration changes
 /// again to their own result, and the store would refuse the next `set_applied`.
-fn rewind(log: &RaftLog, stored: &GroupState, state_index: u64) -> Result<()> {
+fn plan_rewind(log: &RaftLog, stored: &GroupState, state: StateIndex) -> Result<Option<Rewind>> {
+    let state_index = checked_index(stored, state)?;
+    if state_index >= stored.applied {
+        return Ok(None);
+    }
+
     let mut conf_changes = find_conf_changes(log, state_index + 1, stored.applied + 1)?;
     let (index, conf_state) = match conf_changes.first() {
         None => (state_index, ConfState::clone(&stored.conf_state)),
@@ -224,20 +233,25 @@ fn rewind(log: &RaftLog, stored: &GroupState, state_index: u64) -> Result<()> {
     };
     conf_changes.splice(..0, find_conf_changes(log, index + 1, state_index + 1)?);
 
-    let mut write = Write::default();
-    write.rare_parts().rewind = Some(Box::new(Rewind {
+    Ok(Some(Rewind {
         index,
         conf_state,
         conf_changes,
-    }));
-    log.write(write)?;
+    }))
+}
 
+/// Lowers the stored applied index, and stores the configuration at that index.
+fn write_rewind(log: &RaftLog, rewind: Rewind) -> Result<()> {
     log::info!(
-        "group {}: the state is at index {state_index}, so the node applies the entries up to {} again",
+        "group {}: the node applies the entries from {} to {} again",
         log.group(),
-        stored.applied
+        rewind.index + 1,
+        log.state(|state| state.applied)
     );
-    Ok(())
+
+    let mut write = Write::default();
+    write.rare_parts().rewind = Some(Box::new(rewind));
+    log.write(write)
 }
 
 /// Returns the last index up to `state_index` whose members are known, and these members.
@@ -328,7 +342,11 @@ fn checked_index(stored: &GroupState, state: StateIndex) -> Result<u64> {
             return Err(Error::invalid("state", reason));
         }
         StateIndex::Memory(index) | StateIndex::External(index) => index,
-        StateIndex::Store => stored.applied,
+        StateIndex::Store => match stored.safeguards.import {
+            None => stored.applied,
+            Some(Import::Behind) => snapshot,
+            Some(missing) => return Err(missing.refusal(snapshot)),
+        },
     };
 
     let last = stored.last_index();

@@ -7,7 +7,7 @@ mod owners;
 use std::fs::{self, File};
 use std::path::Path;
 
-use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, StateIndex, raft_config};
 use raft_rocks_testkit::fixtures::plain_loop::{
     Database, History, Host, Location, Replica, export, family, options, read_rows,
 };
@@ -15,6 +15,9 @@ use raft_rocks_testkit::fixtures::{
     Archive, End, Fixture, Unpacked, assert_same_contents, describe,
 };
 use raft_rocks_testkit::scratch;
+
+use crate::common::assert_refused;
+use crate::common::sole_voter::{Node, start};
 
 const ONE_GROUP: &[(u64, Location)] = &[(0, Location::Rows)];
 
@@ -78,6 +81,18 @@ fn open_whole(archive: &Archive, database: Database) -> (Unpacked, Host) {
     let host = Host::open(copy.path(), database);
     copy.assert_contents(&describe(&host.store));
     (copy, host)
+}
+
+/// Starts node 1 on the rows as they are. A [`Replica`] would repeat their import first.
+fn start_on_rows(host: &Host, group: u64) -> Result<Node> {
+    let storage = host.store.group(group).unwrap();
+    start(&storage, &raft_config(1), StateIndex::Store)
+}
+
+#[track_caller]
+fn assert_refused_without_import(host: &Host, group: u64) {
+    let started = start_on_rows(host, group);
+    assert_refused(started, ErrorKind::InvalidInput, "not imported");
 }
 
 /// Starts all groups and writes to them. The next open must have the same contents, and start.
@@ -220,7 +235,7 @@ fn exports_are_imported_from_a_file_and_after_an_interruption() {
 
         // The release of format 7 has not recorded a pending import.
         if !archive.is_of_release("format-7") {
-            imports::assert_refused_without_import(&host, 4);
+            assert_refused_without_import(&host, 4);
         }
         write_on_and_reopen(host, copy.path(), Database::Own);
     });

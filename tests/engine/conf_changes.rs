@@ -1,10 +1,10 @@
 //! The steps that `apply_conf_change` adds to those of raft-rs.
 
+use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{
     ConfChange, ConfState, Entry, EntryType, Message, MessageType, SnapshotMetadata,
 };
-use raft::{StateRole, Storage};
 use raft_rocks::{
     ErrorKind, RaftMachineStorage, RaftMessage, StateIndex, StoreOptions, apply_conf_change,
     check_members, decode_conf_change, raft_config,
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::common::logging::warnings;
 use crate::common::sole_voter::{Node, change, drain, members, start};
-use crate::common::{assert_refused, conf_state, entry, noise, snapshot};
+use crate::common::{assert_refused, conf_state, entry, snapshot};
 
 fn leader() -> (Node, TempDir) {
     let dir = scratch().unwrap();
@@ -265,31 +265,92 @@ fn stale_members_are_refused_after_a_restart_and_after_a_received_snapshot() {
     assert_members_refused(&storage, 10, &conf_state(&[1]));
 }
 
-/// The loop creates its snapshot, which has a file, before it applies the change.
+/// Commits these changes from index 3 on, and applies none of them.
+fn commit_changes(node: &mut Node, changes: &[ConfChange]) -> Vec<Entry> {
+    let mut log = Vec::new();
+    for (index, change) in (3..).zip(changes) {
+        let mut entry = entry(index, node.raft.term, change.to_bytes().unwrap());
+        entry.set_entry_type(EntryType::EntryConfChange);
+        log.push(entry);
+    }
+
+    let batch = node.store().batch().append(&log);
+    batch.set_commit(2 + log.len() as u64).write().unwrap();
+    log
+}
+
+/// Regression: one of two voters then restarted with the old members, and committed alone.
 #[test]
-fn members_that_were_recorded_too_early_are_corrected() {
-    let (mut node, dir) = leader();
-    node.propose_conf_change(vec![], change(AddLearnerNode, 2))
+fn stored_members_are_refused_past_a_change_of_raw_node() {
+    let (mut node, _dir) = leader();
+    node.propose_conf_change(vec![], change(AddNode, 2))
         .unwrap();
     let ready = node.ready();
     node.store().write_ready(&ready).unwrap();
-    let entry = node
-        .advance_append(ready)
-        .take_committed_entries()
-        .remove(0);
-    let state = noise(100_000);
-    node.store()
-        .create_snapshot(entry.index, &members(&node), &state)
-        .unwrap();
+    node.advance(ready);
+    let right = node.apply_conf_change(&change(AddNode, 2)).unwrap();
+    let storage = node.store();
+    let stale = storage.conf_state();
 
-    let right = apply_conf_change(&mut node, &entry).unwrap();
+    let mut skipped = SnapshotMetadata::default();
+    skipped.index = 3;
+    skipped.term = node.raft.term;
+    skipped.set_conf_state(stale.clone());
+    for result in [
+        storage.set_applied_and_conf_state(3, &stale),
+        storage.create_snapshot(3, &stale, b""),
+        storage.batch().skip_to(&skipped).write(),
+    ] {
+        assert_refused(result, ErrorKind::InvalidInput, "change at 3");
+    }
 
+    assert_eq!(storage.applied_index(), 1);
+    storage.set_applied_and_conf_state(3, &right).unwrap();
+}
+
+#[test]
+fn stored_members_are_right_past_changes_without_a_net_effect() {
+    for changes in [
+        vec![change(RemoveNode, 1)],
+        vec![change(AddNode, 1)],
+        vec![change(AddLearnerNode, 2), change(RemoveNode, 2)],
+    ] {
+        let (mut node, _dir) = leader();
+        let last = commit_changes(&mut node, &changes).pop().unwrap();
+
+        let storage = node.store();
+        let recorded = storage.set_applied_and_conf_state(last.index, &storage.conf_state());
+        recorded.unwrap();
+    }
+}
+
+#[test]
+fn loop_that_rejects_changes_says_so() {
+    let (mut node, _dir) = leader();
+    commit_changes(&mut node, &[change(AddNode, 2)]);
+    let storage = node.store();
+    let record = || storage.set_applied_and_conf_state(3, &storage.conf_state());
+    assert_refused(record(), ErrorKind::InvalidInput, "trust_conf_states");
+
+    storage.trust_conf_states();
+
+    record().unwrap();
+}
+
+/// A migration has no started node either, and must not be refused.
+#[test]
+fn stale_members_of_a_group_without_a_started_node_get_a_warning() {
+    let (mut node, dir) = leader();
+    commit_changes(&mut node, &[change(AddNode, 2)]);
     drop(node);
     let storage = RaftMachineStorage::open(&dir, StoreOptions::default()).unwrap();
-    let stored = storage.snapshot(0, 2).unwrap();
-    assert_eq!(storage.conf_state(), right);
-    assert_eq!(*stored.get_metadata().get_conf_state(), right);
-    assert!(stored.data == state);
+
+    let lines = warnings(|| {
+        let recorded = storage.set_applied_and_conf_state(3, &storage.conf_state());
+        recorded.unwrap();
+    });
+
+    assert!(lines.concat().contains("change at 3"), "{lines:?}");
 }
 
 #[test]

@@ -6,12 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use raft::Storage as _;
-use raft::eraftpb::EntryType;
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::{Effort, brief_and_thorough, scratch, small_files};
 
-use crate::common::logging::warnings;
 use crate::common::{
     append_mib, assert_refused, conf_state, copy_live, entries, entry, hard_state, snapshot,
 };
@@ -185,37 +183,6 @@ fn new_data_directories_are_private_and_others_keep_their_mode() {
     for name in ["parent", "backups", "existing", "mounted-backup"] {
         assert_eq!(mode(name), by_umask, "{name}");
     }
-}
-
-/// Entries 3 to 5 are configuration changes. The caller passes the old members at 3 and 4, and gets
-/// a warning for each.
-///
-/// Regression: a voter promoted a learner, stored its former members in a snapshot, restarted, and
-/// committed alone.
-#[test]
-fn unchanged_members_after_a_configuration_change_cause_a_warning() {
-    let dir = scratch().unwrap();
-    let storage = RaftMachineStorage::create(&dir, small_files()).unwrap();
-    storage.bootstrap(([1], [2]), b"").unwrap();
-    let mut log = entries(2..6, 1);
-    for entry in &mut log[1..] {
-        entry.set_entry_type(EntryType::EntryConfChange);
-    }
-    storage.append(&log).unwrap();
-    let stored = storage.conf_state();
-
-    // Index 2 is no change, and at index 5 the members differ, so these two calls do not warn.
-    let lines = warnings(|| {
-        storage.create_snapshot(2, &stored, b"").unwrap();
-        storage.create_snapshot(3, &stored, b"").unwrap();
-        storage.set_applied_and_conf_state(4, &stored).unwrap();
-        storage
-            .create_snapshot(5, &conf_state(&[1, 2]), b"")
-            .unwrap();
-    });
-
-    assert_eq!(lines.len(), 2, "{lines:?}");
-    assert!(lines[0].contains("change at 3") && lines[1].contains("change at 4"));
 }
 
 /// With default options, 18 MiB of entries fill a memtable only in the store without application

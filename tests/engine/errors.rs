@@ -85,6 +85,8 @@ fn examples() -> Vec<Error> {
             kind: ForeignKind::RaftEngine,
             found: "data/raft/0000000000000001.raftlog".into(),
         }),
+        Error(Reason::CopiedStore { move_file: "data/raft/move-confirmed".into() }),
+        Error(Reason::RestoredStore),
         Error(Reason::StillOpen { stores: 1, groups: 2, snapshots: 0 }),
 
         // The entries or indexes do not fit the log.

@@ -1,5 +1,6 @@
 //! `start_node` continues a state from the index that it really has, or refuses the start.
 
+mod copies;
 mod identities;
 mod imports;
 mod slips;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState, Entry, EntryType, Message,
-    MessageType,
+    MessageType, SnapshotMetadata,
 };
 use raft::{Config, StateRole};
 use raft_rocks::StateIndex::{self, External, Memory};
@@ -402,20 +403,85 @@ fn external_data_behind_a_migrated_change_is_refused() {
     assert_start_refused(&storage, &raft_config(1), External(1), advice);
 }
 
-/// Regression: such a database could not start if the last entry was a configuration change.
+/// The database may keep something of a configuration change, such as an address.
+///
+/// Regression: the start skipped the changes and the empty entries after the index.
 #[test]
-fn external_data_that_records_only_its_commands_is_not_behind() {
+fn external_data_gets_every_entry_after_its_index() {
     let mut voter = Voter::bootstrap(Records::AppliedIndex);
     voter.write("a");
     let last_command = voter.state.index;
     voter.add_learner(2);
+    let voter = Voter::start(voter.stop(), Records::AppliedIndex);
+    let last_index = voter.state.index;
+    let dir = voter.stop();
+
+    let mut node = start(&open(&dir), &raft_config(1), External(last_command)).unwrap();
+
+    assert_eq!(members(&node), conf_state(&[1]));
+    let mut returned = Vec::new();
+    drain(&mut node, |entry, _| returned.push(entry.index));
+    assert_eq!(returned, [last_command + 1, last_index]);
+    assert_eq!(members(&node), ConfState::from(([1], [2])));
+}
+
+/// The database records only its commands, and the snapshot is at a later configuration change.
+#[test]
+fn external_data_behind_the_snapshot_starts_after_its_restore() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("a");
+    voter.add_learner(2);
+    voter.create_snapshot();
     let dir = voter.stop();
     let storage = open(&dir);
 
-    let node = start(&storage, &raft_config(1), External(last_command)).unwrap();
+    let advice = "restore the stored snapshot, and pass its index 4";
+    assert_start_refused(&storage, &raft_config(1), External(3), advice);
+    start(&storage, &raft_config(1), External(4)).unwrap();
+}
 
-    assert_eq!(node.raft.raft_log.applied, last_command + 1);
-    assert_eq!(members(&node), ConfState::from(([1], [2])));
+/// A producer lets only a durable state do without a stored snapshot. The second round has no
+/// started node, and thus only the group's record.
+///
+/// Regression: these calls lost all commands at the next restart.
+#[test]
+fn state_in_memory_keeps_a_snapshot_for_its_deleted_entries() {
+    let mut voter = Voter::bootstrap(Records::AppliedIndex);
+    voter.write("abc");
+    let assert_all_refused = |storage: &RaftMachineStorage| {
+        let applied = storage.applied_index();
+        let mut skipped = SnapshotMetadata::default();
+        skipped.index = applied;
+        skipped.term = storage.term_at(applied).unwrap();
+        skipped.set_conf_state(conf_state(&[1]));
+
+        let without_producer = storage.compact(applied + 1);
+        storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+        for result in [
+            without_producer,
+            storage.compact(applied + 1),
+            storage.discard_snapshot(1),
+            storage.batch().skip_to(&skipped).write(),
+        ] {
+            assert_refused(
+                result,
+                ErrorKind::InvalidInput,
+                "call create_snapshot first",
+            );
+        }
+    };
+
+    assert_all_refused(voter.node.store());
+    let dir = voter.stop();
+    assert_all_refused(&open(&dir));
+
+    let voter = Voter::start(dir, Records::AppliedIndex);
+    voter.create_snapshot();
+    voter.node.store().compact(voter.state.index + 1).unwrap();
+    assert_eq!(
+        Voter::start(voter.stop(), Records::Nothing).state.list,
+        b"abc"
+    );
 }
 
 #[test]
@@ -437,7 +503,8 @@ fn start_refuses_an_index_from_which_the_log_cannot_continue() {
     storage.create_snapshot(5, &conf_state(&[1]), b"").unwrap();
     assert_start_refused(&storage, &config, External(4), "pass its index 5");
 
-    // The snapshot is of no use once the log is compacted beyond it.
+    // The snapshot is of no use once the log of a durable state is compacted beyond it.
+    start(&storage, &config, External(5)).unwrap();
     storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
     storage.batch().set_applied(8).compact(8).write().unwrap();
     let advice = "continues only from 7; start with the data that has reached index 8";

@@ -326,6 +326,7 @@ fn open_refuses_a_newer_format_record() {
             version: record::STORE_VERSION + 1,
             store_id: vec![7; 16],
             owns_database: true,
+            ..Default::default()
         };
         db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
     });

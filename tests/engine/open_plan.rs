@@ -309,6 +309,7 @@ fn format_record(version: u32, owns_database: bool) -> Vec<u8> {
         version,
         store_id: vec![7; 16],
         owns_database,
+        ..Default::default()
     })
 }
 

@@ -48,7 +48,7 @@ pub fn describe_phase(phase: Phase) -> &'static str {
     match phase {
         Phase::Empty => "it has no cluster yet; the log says what it waits for",
         Phase::Moved => {
-            "it has a new peer address; if its original is gone, run `raft-rocks-ctl confirm-move`"
+            "it has a new peer address or directory; if its original is gone, run `raft-rocks-ctl confirm-move`"
         }
         Phase::Joining => "it is copying the data of its cluster",
         Phase::Running => "it is a member with a copy of the data",

@@ -126,7 +126,7 @@ impl AdminClient {
         self.wait(self.stub().init(request)).await.map(drop)
     }
 
-    /// Confirms the node's new address.
+    /// Confirms the node's new address or directory.
     pub async fn confirm_move(&self) -> Result<()> {
         let request = self.request(Empty {});
         self.wait(self.stub().confirm_move(request)).await.map(drop)

@@ -100,10 +100,10 @@ impl<M: Machine> Node<M> {
         self.call().init().await
     }
 
-    /// Lets a node [with a new address](Phase::Moved) run. It needs no majority.
+    /// Lets a node [with a new address or directory](Phase::Moved) run. It needs no majority.
     ///
     /// Call it at the command of an operator who knows that this is the node's latest directory,
-    /// and that no copy will run at the former address. Two copies of a node can vote twice.
+    /// and that the original will never run again. Two copies of a node can vote twice.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the node waits for no confirmation. The errors of

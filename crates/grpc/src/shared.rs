@@ -119,7 +119,9 @@ impl Shared {
             Phase::Empty => {
                 "has no cluster yet; it waits for a join or for init, and logs the details"
             }
-            Phase::Moved => "has a new address; confirm the move there if the original is gone",
+            Phase::Moved => {
+                "has a new address or directory; confirm the move there if the original is gone"
+            }
             Phase::Joining | Phase::Running => "waits for its first snapshot",
         };
         Error::unavailable(format!("the node at {} {reason}", self.options.address))

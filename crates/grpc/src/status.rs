@@ -76,7 +76,8 @@ pub enum Phase {
     /// [`init`](crate::Node::init).
     #[default]
     Empty,
-    /// The node has a new address, and waits for [`confirm_move`](crate::Node::confirm_move).
+    /// The node has a new address, or its store is a copy in a new directory. It waits for
+    /// [`confirm_move`](crate::Node::confirm_move).
     Moved,
     /// The node is a member, and waits for its first snapshot.
     Joining,

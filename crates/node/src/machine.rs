@@ -13,7 +13,7 @@
 //! - [`digests`] hashes the changes, and [`comparison`] finds the members whose hashes differ.
 //! - [`tester`] calls a machine without a node, for the application's tests.
 
-mod answers;
+pub(crate) mod answers;
 pub(crate) mod applier;
 pub(crate) mod comparison;
 pub(crate) mod context;
@@ -141,7 +141,7 @@ pub trait StateMachine {
     /// may call this, before [`reload`](Self::reload), so look for one row instead of counting all.
     fn has_data(&self, context: &Context<'_>) -> MachineResult<bool> {
         let _ = context;
-        answers::default_has_data(self)
+        default_has_data(self)
     }
 
     /// Returns the [`Context::history_id`] that [external](DataLocation::External) data has stored
@@ -151,7 +151,7 @@ pub trait StateMachine {
     /// The node asks at its start, and refuses the data of another group. Return `None` if the
     /// database has no id; the node then cannot tell whose data it is.
     fn history_id(&self) -> Option<u64> {
-        answers::default_history_id(self)
+        default_history_id(self)
     }
 
     /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a
@@ -190,6 +190,39 @@ pub enum DataLocation {
         /// the database before you read it, because a former process may still be running.
         applied_index: u64,
     },
+}
+
+/// The [marker](answers) of `history_id`. It is arbitrary, so that no machine uses it for a
+/// missing id. A group draws it as rarely as it draws the id of another group.
+const UNANSWERED_ID: u64 = 0x9c5f_31e8_a7d4_620b;
+
+/// The [marker](answers) of `has_data`.
+#[derive(Debug, thiserror::Error)]
+#[error("its data is durable, but it does not implement StateMachine::has_data")]
+struct Unanswered;
+
+fn default_has_data(machine: &(impl StateMachine + ?Sized)) -> MachineResult<bool> {
+    if needs_has_data(machine) {
+        return Err(Unanswered.into());
+    }
+    Ok(false)
+}
+
+fn default_history_id(machine: &(impl StateMachine + ?Sized)) -> Option<u64> {
+    needs_history_id(machine).then_some(UNANSWERED_ID)
+}
+
+fn needs_has_data(machine: &(impl StateMachine + ?Sized)) -> bool {
+    match machine.location() {
+        DataLocation::Memory => false,
+        // The node looks at the rows of a `RowMachine` itself.
+        DataLocation::Store => machine.row_families().is_none(),
+        DataLocation::External { .. } => true,
+    }
+}
+
+fn needs_history_id(machine: &(impl StateMachine + ?Sized)) -> bool {
+    matches!(machine.location(), DataLocation::External { .. })
 }
 
 /// Lets the machine check or change a command. The check cannot change the machine, so the node may

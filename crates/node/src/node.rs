@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use raft::RawNode;
 use raft::eraftpb::{ConfChangeType, ConfState};
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{Admission, RaftMachineStorage};
 
 use crate::calls::fuse::{self, Fuse};
 use crate::calls::requests::{Outcome, RequestId, Requests};
@@ -95,6 +95,9 @@ pub struct DurableNode<M: StateMachine> {
     pub(crate) writes: PendingWrites,
     pub(crate) backlog: Backlog,
     pub(crate) state: AppliedState<M>,
+
+    /// Keeps other nodes off the group. It is dropped last, after the job of a snapshot has ended.
+    pub(crate) admission: Admission,
 }
 
 impl<M: StateMachine> DurableNode<M> {

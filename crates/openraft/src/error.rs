@@ -52,6 +52,13 @@ impl From<raft_rocks::Error> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
+            // The store's remedy for a copy is one for raft-rs.
+            Cause::Store(error) if error.provenance().is_some() => write!(
+                f,
+                "{}; the only member, or a node with an id that its cluster has never had, can \
+                 start if you pass RaftMachineStorage::with_unchecked_node_id to LogStorage::new once",
+                error.facts()
+            ),
             Cause::Store(error) => error.fmt(f),
             Cause::Adapter(_, text) => text.fmt(f),
         }

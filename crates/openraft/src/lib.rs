@@ -78,6 +78,21 @@
 //! version of openraft. The chapter "Migration" in the book of [`raft_rocks`] also describes how to
 //! replace the nodes of a running cluster.
 //!
+//! # Copies and backups
+//!
+//! A restored backup, and a copy of the store in a new directory, may lack later votes and entries.
+//! The storage therefore refuses to open on them, unless you say why that is safe:
+//!
+//! - The store has moved, and its original will never run again. Call
+//!   [`confirm_move`](raft_rocks::RaftStore::confirm_move) on the `RaftStore`, or create the empty
+//!   file `move-confirmed` in its directory. A restored backup cannot be confirmed.
+//! - The node is the only member, or has an id that its cluster has never had. Pass
+//!   [`with_unchecked_node_id`](raft_rocks::RaftMachineStorage::with_unchecked_node_id) of the
+//!   group to [`LogStorage::new`], for this one start.
+//!
+//! A backup has neither the state machine nor its snapshots. It therefore names a group as
+//! [incomplete](raft_rocks::BackupReport::incomplete_groups) once its log is purged.
+//!
 //! # Guarantees
 //!
 //! With the default options:

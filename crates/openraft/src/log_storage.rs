@@ -21,7 +21,8 @@
 //!    codec that can read its last entry.
 //! 9. A node starts only from durable state. It may get a clone of its predecessor's storage, whose
 //!    submitted entries are readable, so the reads of a start call
-//!    [`GroupLog::wait_until_durable`].
+//!    [`GroupLog::prepare_start`].
+//! 10. No node starts on an incomplete [copy](crate::copy), whether it has this handle or a new one.
 
 use std::future::Future;
 use std::ops::{Range, RangeBounds};
@@ -32,7 +33,8 @@ use futures_channel::oneshot;
 use parking_lot::RwLock;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
 use raft_rocks::{
-    Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StoreOptions,
+    Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StartingNode,
+    StoreOptions,
 };
 
 use crate::codec::{Codec, check_name};
@@ -76,16 +78,8 @@ impl<T: Types> GroupLog<T> {
         // This call fails if the store has failed. It does not wait for pending writes, because the
         // caller may run on an executor; the first read waits for them.
         after_writes(&group, drop)?;
-        if group.metadata(COPYING)?.is_some() {
-            let id = group.group_id();
-            return Err(Error::invalid(
-                "group",
-                format!(
-                    "group {id} is an incomplete copy without its vote; delete the store or \
-                     destroy the group, and repeat the copy"
-                ),
-            ));
-        }
+        check_is_whole(&group)?;
+        let admission = group.admit(StartingNode::OtherLibrary)?;
 
         // The codec must be able to read the last entry, if there is one (invariant 8).
         let Range { start, end } = group.log_range();
@@ -105,6 +99,9 @@ impl<T: Types> GroupLog<T> {
         log.vote()?;
         log.purged()?;
         warn_of_postcard(&log.group, log.codec.name());
+
+        // The admission ends here, because the tasks of a stopped node keep its storage for a while.
+        admission.record()?;
         Ok(log)
     }
 
@@ -133,10 +130,16 @@ impl<T: Types> GroupLog<T> {
 
     /// Waits until the submitted entries, votes and truncations are durable, without blocking the
     /// thread. Fails after a failed write or sync.
-    pub(crate) async fn wait_until_durable(&self) -> Result<()> {
+    async fn wait_until_durable(&self) -> Result<()> {
         let (on_durable, outcome) = acknowledgement();
         after_writes(&self.group, on_durable)?;
         outcome.await
+    }
+
+    /// Precedes the reads with which a node starts (invariants 9 and 10).
+    pub(crate) async fn prepare_start(&self) -> Result<()> {
+        self.wait_until_durable().await?;
+        check_is_whole(&self.group)
     }
 
     pub(crate) fn bounds(&self) -> Result<Bounds<T::LogId>> {
@@ -333,6 +336,20 @@ pub(crate) fn create_group(dir: &Path, options: StoreOptions) -> Result<RaftMach
         return Err(Error::new(raft_rocks::ErrorKind::AlreadyExists, text));
     }
     Ok(group)
+}
+
+/// Refuses a group into which a copy has begun, and has not ended.
+fn check_is_whole(group: &RaftMachineStorage) -> Result<()> {
+    if group.metadata(COPYING)?.is_none() {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "group {} is an incomplete copy without its vote; delete the store or destroy the group, \
+         and repeat the copy",
+        group.group_id()
+    );
+    Err(Error::invalid("group", reason))
 }
 
 /// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft

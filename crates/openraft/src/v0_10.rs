@@ -198,7 +198,8 @@ impl<C: SupportedConfig> LogStorage<C> {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or
-    /// node ids or leader ids of another type, or the name of the codec is empty or reserved.
+    /// node ids or leader ids of another type, or the name of the codec is empty or reserved. Or
+    /// the store is a [copy or a restored backup](crate#copies-and-backups).
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
     /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and
     /// open it again.
@@ -217,7 +218,7 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// [`ErrorKind::AlreadyExists`] within the error: this storage is not empty.
     /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the
     /// copy. After an error or a crash, delete this storage and repeat the copy: an incomplete copy
-    /// does not open.
+    /// neither opens nor starts a node, also if this future was dropped.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
         to_io(self.log.begin_copy().await)?;
         let before = read_source(other).await?;
@@ -297,7 +298,7 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
-        to_io(self.log.wait_until_durable().await)?;
+        to_io(self.log.prepare_start().await)?;
         let bounds = to_io(self.log.bounds())?;
         Ok(LogState {
             last_purged_log_id: bounds.purged,
@@ -310,7 +311,7 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
         // durable. `read_vote` cannot wait, because replication calls it for each message. If the
         // wait fails, `get_log_state` fails too, and ends the start.
         if !self.has_waited {
-            self.has_waited = self.log.wait_until_durable().await.is_ok();
+            self.has_waited = self.log.prepare_start().await.is_ok();
         }
         self.clone()
     }

@@ -106,7 +106,8 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or
-    /// node ids or leader ids of another type, or the name of the codec is empty or reserved.
+    /// node ids or leader ids of another type, or the name of the codec is empty or reserved. Or
+    /// the store is a [copy or a restored backup](crate#copies-and-backups).
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
     /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and
     /// open it again.
@@ -146,7 +147,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// [`ErrorKind::AlreadyExists`] as the source: this storage is not empty.
     /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the
     /// copy. After an error or a crash, delete this storage and repeat the copy: an incomplete copy
-    /// does not open.
+    /// neither opens nor starts a node, also if this future was dropped.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
         self.log.begin_copy().await.map_err(write_error::<C>)?;
         let before = read_source(other).await?;
@@ -221,10 +222,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<C, LogState<C>> {
-        self.log
-            .wait_until_durable()
-            .await
-            .map_err(read_error::<C>)?;
+        self.log.prepare_start().await.map_err(read_error::<C>)?;
         let bounds = self.log.bounds().map_err(read_error::<C>)?;
         Ok(LogState {
             last_purged_log_id: bounds.purged,
@@ -245,7 +243,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn read_vote(&mut self) -> StorageResult<C, Option<Vote<C::NodeId>>> {
-        let durable = self.log.wait_until_durable().await;
+        let durable = self.log.prepare_start().await;
         let vote = durable.and_then(|()| self.log.vote());
         vote.map_err(|e| StorageIOError::read_vote(&e).into())
     }

@@ -22,6 +22,7 @@ use crate::db::rocks::format_record;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::borrowed_marker;
 use crate::format::keys;
+use crate::format::record::{self, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
 
 /// The relation of a family's writes to those that its store has acknowledged.
@@ -180,7 +181,10 @@ impl Adoption {
     pub(crate) fn renew_store_id(&self) -> Result<()> {
         let mut changes = BatchEncoder::default();
         let owns_database = false;
-        let record = format_record::generate(owns_database)?;
+        let record = record::encode_format(&StoreFormat {
+            is_renewed: self.has_store()?,
+            ..format_record::generate(owns_database)?
+        });
         self.db.put_record(&mut changes, keys::FORMAT, &record)?;
         self.db.write(&[changes.finish()])?;
         self.db.sync()?;

@@ -70,7 +70,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     // RocksDB's only other copy of the database id is the file `IDENTITY`.
     rocks_options.set_write_dbid_to_manifest(false);
     let rocks = open_briefly(&db_dir, &rocks_options, &options, &families)?;
-    format_record::write_new(&rocks)?;
+    format_record::write_renewed(&rocks)?;
     drop(rocks);
     remove_file(&db_dir.join("IDENTITY"))?;
 

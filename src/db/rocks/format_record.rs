@@ -10,9 +10,9 @@ use crate::files::sync_marker::slot::{self, DatabaseId, MarkerRecord};
 use crate::format::keys;
 use crate::format::record::{self, STORE_VERSION, STORE_VERSION_MIN, StoreFormat};
 
-/// Returns the encoded record of a new store, with a random id.
-pub(crate) fn generate(owns_database: bool) -> Result<Vec<u8>> {
-    Ok(record::encode_format(&StoreFormat {
+/// Returns the record of a new store, with a random id.
+pub(crate) fn generate(owns_database: bool) -> Result<StoreFormat> {
+    Ok(StoreFormat {
         version: if owns_database {
             STORE_VERSION
         } else {
@@ -20,7 +20,8 @@ pub(crate) fn generate(owns_database: bool) -> Result<Vec<u8>> {
         },
         store_id: random_id()?.to_vec(),
         owns_database,
-    }))
+        ..StoreFormat::default()
+    })
 }
 
 /// Decodes the record.
@@ -41,7 +42,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
 }
 
 /// Like [`decode`], for a record whose absence is corruption.
-fn decode_present(record: Option<Vec<u8>>) -> Result<StoreFormat> {
+pub(crate) fn decode_present(record: Option<Vec<u8>>) -> Result<StoreFormat> {
     decode(&record.ok_or_else(|| corrupt("a format record", "none"))?)
 }
 
@@ -63,10 +64,20 @@ fn read_encoded(rocks: &DB) -> Result<Option<Vec<u8>>> {
     rocks.get(keys::FORMAT).map_err(failed)
 }
 
-/// Gives a store's own database a new store id, durably. No other thread may write meanwhile.
+/// Gives a store's own database its first store id, durably. No other thread may write meanwhile.
 pub(crate) fn write_new(rocks: &DB) -> Result<()> {
     let owns_database = true;
-    write(rocks, generate(owns_database)?)
+    write(rocks, &generate(owns_database)?)
+}
+
+/// Like [`write_new`], for a store that has had another id and may lack its later writes.
+pub(crate) fn write_renewed(rocks: &DB) -> Result<()> {
+    let owns_database = true;
+    let renewed = StoreFormat {
+        is_renewed: true,
+        ..generate(owns_database)?
+    };
+    write(rocks, &renewed)
 }
 
 /// Durably raises the format version of a store's own database to [`STORE_VERSION`]. The marker
@@ -83,17 +94,17 @@ pub(crate) fn upgrade(rocks: &DB, marker: &SyncMarker) -> Result<()> {
         version: STORE_VERSION,
         ..format
     };
-    write(rocks, record::encode_format(&upgraded))?;
+    write(rocks, &upgraded)?;
 
     let path = rocks.path().display();
     log::info!("upgraded {path} to format {STORE_VERSION}, which earlier releases refuse");
     marker.record(rocks.latest_sequence_number())
 }
 
-fn write(rocks: &DB, record: Vec<u8>) -> Result<()> {
+fn write(rocks: &DB, format: &StoreFormat) -> Result<()> {
     let failed = |op| database_error(op, rocks.path());
     rocks
-        .put(keys::FORMAT, record)
+        .put(keys::FORMAT, record::encode_format(format))
         .map_err(failed(RocksOp::Write))?;
 
     let sync = true;

@@ -126,7 +126,7 @@ pub struct AppliedConfState {
     /// in an old SST file, and each lookup would search all newer files first.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
-    /// The node whose votes the group holds, if it is known.
+    /// The node whose votes the group holds, if its id is known.
     #[prost(message, optional, tag = "4")]
     pub owner: Option<Owner>,
     /// Whether the last started node has kept its data in another database.
@@ -142,12 +142,19 @@ pub struct AppliedConfState {
     /// Whether the caller has declared that each installed snapshot needs an import.
     #[prost(bool, tag = "8")]
     pub requires_imports: bool,
+    /// Takes the place of `owner` if the id is unknown, because the first release of format 8 would
+    /// refuse every member after an owner with the id 0.
+    #[prost(message, optional, tag = "9")]
+    pub unnamed_owner: Option<Owner>,
+    /// The number of the place of the node's data, or 0 if only `has_external_data` is known.
+    #[prost(uint32, tag = "10")]
+    pub data_place: u32,
 }
 
-/// A node, and the store on which it has started.
+/// A node, and the incarnation of the store in which it has run.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Owner {
-    /// The Raft id of the node.
+    /// The Raft id of the node, or 0 if it is unknown.
     #[prost(uint64, tag = "1")]
     pub node: u64,
     /// The first 8 bytes of the store id.
@@ -156,16 +163,28 @@ pub struct Owner {
     /// The other 8 bytes.
     #[prost(fixed64, tag = "3")]
     pub store_id_low: u64,
+    /// The creation time of the database's directory in nanoseconds since 1970, if it is known.
+    #[prost(fixed64, optional, tag = "4")]
+    pub directory: Option<u64>,
 }
 
 impl Owner {
-    pub(crate) fn new(node: u64, store_id: [u8; 16]) -> Self {
+    pub(crate) fn new(node: u64, store_id: [u8; 16], directory: Option<u64>) -> Self {
         let store_id = u128::from_be_bytes(store_id);
         Owner {
             node,
             store_id_high: (store_id >> 64) as u64,
             store_id_low: store_id as u64,
+            directory,
         }
+    }
+
+    pub(crate) fn id(self) -> Option<u64> {
+        (self.node != raft::INVALID_ID).then_some(self.node)
+    }
+
+    pub(crate) fn store_id(self) -> [u8; 16] {
+        ((u128::from(self.store_id_high) << 64) | u128::from(self.store_id_low)).to_be_bytes()
     }
 }
 
@@ -248,6 +267,12 @@ pub struct StoreFormat {
     /// Whether the database is the store's own, with a sync marker and segments.
     #[prost(bool, tag = "3")]
     pub owns_database: bool,
+    /// Whether a restore or a repair has replaced the id of the store's creation.
+    #[prost(bool, tag = "4")]
+    pub is_renewed: bool,
+    /// The [directory](Owner::directory) to which the last confirmed move has led.
+    #[prost(fixed64, optional, tag = "5")]
+    pub confirmed_directory: Option<u64>,
 }
 
 /// The payload of a record of the segment map. It describes an extent: a run of consecutive entries

@@ -18,6 +18,7 @@ use crate::error::{Error, Reason, Result};
 use crate::format::limits::check_len;
 use crate::format::record::{self, ConfState, HardState, SnapshotRecord};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
+use crate::log::conf_changes::added_ids;
 use crate::log::entry_cache::ByteRanges;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
@@ -84,8 +85,8 @@ impl<'a> Draft<'a> {
         self.apply_entries(write, rare_parts)?;
         self.apply_hard_state(write)?;
 
-        if let Some(declaration) = rare_parts.declaration {
-            self.next.declare(declaration);
+        for declaration in &rare_parts.declarations {
+            self.next.declare(*declaration);
         }
         if let Some(rewind) = &rare_parts.rewind {
             self.rewind(rewind);
@@ -105,6 +106,8 @@ impl<'a> Draft<'a> {
         if rare_parts.discard == Some(self.next.snapshot_index()) {
             self.next.snapshot = None;
             self.next.safeguards.import = None;
+            self.next
+                .check_restartable_without(self.next.first_index() - 1)?;
         }
         if let Some(compact) = rare_parts.compact {
             self.compact(compact)?;
@@ -325,6 +328,8 @@ impl<'a> Draft<'a> {
 
             if is_conf_change(entry) && entry.index > self.next.applied {
                 self.next.unapplied_changes.push(entry.index);
+                self.next
+                    .take_over_if(|_, id| added_ids(entry).any(|added| added == id));
             }
 
             key.set_index(entry.index);
@@ -480,7 +485,7 @@ impl<'a> Draft<'a> {
 
         // A migration stores the final members before it copies the log, so they are not the ones
         // before its changes. Only a running node has a change that leaves the members as they are.
-        let are_former = *next.conf_state != *conf_state || next.started_node.is_some();
+        let are_former = *next.conf_state != *conf_state || next.is_started;
         let former_members = are_former.then_some(&*next.conf_state);
         Arc::make_mut(&mut next.member_history).pass(&changes, former_members);
         true
@@ -560,6 +565,8 @@ impl<'a> Draft<'a> {
         let applied = self.next.applied;
         let snapshot = self.next.snapshot_index();
         let last_deleted = to - 1;
+        self.next.check_restartable_without(last_deleted)?;
+
         let can_send_snapshot = last_deleted <= snapshot || has_producer;
         if last_deleted > applied || !can_send_snapshot {
             return Err(Error(Reason::CompactUnsafe {

@@ -7,6 +7,7 @@ use super::checks::{check_keeps_acknowledged, has_same_term_and_vote, may_shorte
 use super::draft::Draft;
 use super::encoded::{Effect, EncodedWrite, Replacement, Update};
 use super::extension::{self, ExtensionKeys, LogEnd};
+use super::owner::update_owner;
 use super::request::{RareParts, Write};
 use super::states::put_state_records;
 use crate::commit::demand::SyncNeed;
@@ -71,16 +72,14 @@ impl<'a> WriteEncoder<'a> {
         let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
         if changes_group || puts_metadata {
             let next = &mut draft.next;
-            if let Some(node) = next.started_node {
-                next.safeguards.record_started_node(node, &next.conf_state);
-            }
+            update_owner(&self.db.incarnation, state, next, write)?;
             let new_snapshot = new_snapshot.map(Arc::as_ref);
             put_state_records(self.db, draft.changes, group, state, next, new_snapshot)?;
         }
 
         // A declaration needs no sync. If a power cut loses it, the caller repeats it. The sync of
         // a later vote also covers it, because it comes earlier in the WAL.
-        let sync = if rare_parts.declaration.is_some() {
+        let sync = if !rare_parts.declarations.is_empty() {
             SyncNeed::No
         } else {
             sync_needed(state, &draft, write)

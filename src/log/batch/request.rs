@@ -60,7 +60,7 @@ pub(crate) struct RareParts<'a> {
     pub family_owner: Option<u64>,
     /// Whether the caller accepts that a power cut can lose the rows and the metadata.
     pub is_unsynced: bool,
-    pub declaration: Option<Declaration>,
+    pub declarations: Vec<Declaration>,
     /// For a `Ready` without entries, the data with which encoding detects that the caller has
     /// removed them with `Ready::take_entries`.
     pub(super) taken_entries_check: Option<Expectations>,
@@ -79,13 +79,6 @@ impl RareParts<'_> {
 }
 
 impl<'a> Write<'a> {
-    /// Returns a write that stores a snapshot of the group's own state.
-    pub(crate) fn creating(snapshot: IncomingSnapshot) -> Self {
-        let mut write = Write::default();
-        write.rare_parts().create = Some(Box::new(snapshot));
-        write
-    }
-
     /// Returns the rare parts, and allocates them at the first call.
     pub(crate) fn rare_parts(&mut self) -> &mut RareParts<'a> {
         self.rare_parts.get_or_insert_default()
@@ -137,7 +130,7 @@ impl<'a> Write<'a> {
             application: _,
             family_owner: _,
             is_unsynced: _,
-            declaration: None,
+            declarations,
             taken_entries_check: None,
         }) = self.rare_parts.as_deref()
         else {
@@ -145,7 +138,10 @@ impl<'a> Write<'a> {
         };
 
         let has_entries = !self.entries.is_empty() || !runs.is_empty();
-        !has_entries && self.hard_state.is_none() && self.commit.is_none()
+        !has_entries
+            && declarations.is_empty()
+            && self.hard_state.is_none()
+            && self.commit.is_none()
     }
 
     /// Makes the snapshot files permanent. Dropping the write without this call deletes them.
@@ -181,7 +177,7 @@ impl<'a> Write<'a> {
             application: rare_parts.application,
             family_owner: rare_parts.family_owner,
             is_unsynced: rare_parts.is_unsynced,
-            declaration: rare_parts.declaration,
+            declarations: rare_parts.declarations,
             taken_entries_check: rare_parts.taken_entries_check,
         });
 

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft::Ready;
+use raft::eraftpb::Entry;
 
 use super::RaftLog;
 use crate::error::{Error, Result};
 use crate::format::record::ConfState;
-use crate::log::batch::request::{IncomingSnapshot, Write};
+use crate::log::batch::request::Write;
+use crate::log::conf_changes::alter_members;
 use crate::log::group_state::GroupState;
 use crate::log::member_history::ObservedChange;
 use crate::log::safeguards::Declaration;
@@ -41,15 +43,17 @@ impl RaftLog {
         self.applied_before_node.store(applied, Ordering::Relaxed);
     }
 
-    /// Takes over a caller's statement, and stores it without a sync if it changes a record. A
+    /// Takes over a caller's statements, and stores them without a sync if they change a record. A
     /// group without records gets them with its first write, so a declaration does not create it.
-    pub(crate) fn declare(&self, declaration: Declaration) -> Result<()> {
+    pub(crate) fn declare(&self, declarations: Vec<Declaration>) -> Result<()> {
         self.commits.check_thread()?;
         self.check_writable()?;
 
         let needs_write = self.update_unstored(|state| {
             let mut next = state.clone();
-            next.declare(declaration);
+            for declaration in &declarations {
+                next.declare(*declaration);
+            }
 
             let has_same_records =
                 next.safeguards == state.safeguards && next.hard_state == state.hard_state;
@@ -64,47 +68,16 @@ impl RaftLog {
         }
 
         let mut write = Write::default();
-        write.rare_parts().declaration = Some(declaration);
+        write.rare_parts().declarations = declarations;
         self.write_unsynced(write)
     }
 
-    /// Notes the members before and after a change that `apply_conf_change` has applied. If the
-    /// loop has recorded the change too early, with other members, corrects that record and its
-    /// snapshot.
-    pub(crate) fn observe_change(&self, change: ObservedChange) -> Result<()> {
-        let index = change.index;
-        let members = change.after.clone();
-
-        let wrong_at = self.update_unstored(|state| {
+    /// Notes the members before and after a change that `apply_conf_change` has applied.
+    pub(crate) fn observe_change(&self, change: ObservedChange) {
+        self.update_unstored(|state| {
             let history = Arc::make_mut(&mut state.member_history);
-            let is_recorded = history.is_last_recorded_change(index);
             history.observe(change, state.applied, &state.unapplied_changes);
-
-            let is_wrong = is_recorded && !state.conf_state.has_same_members(&members);
-            is_wrong.then_some(state.applied)
         });
-
-        match wrong_at {
-            Some(applied) => self.correct_members(index, applied, members),
-            None => Ok(()),
-        }
-    }
-
-    /// Makes `members` the stored result of the change at `index`, which is at most `applied`.
-    fn correct_members(&self, index: u64, applied: u64, members: ConfState) -> Result<()> {
-        let mut write = Write::default();
-
-        if self.state(GroupState::snapshot_index) >= index
-            && let Some(snapshot) = self.load_snapshot()?
-        {
-            // The new record has the same data, or names the same file.
-            let mut record = snapshot.record;
-            Arc::make_mut(&mut record).conf_state = members.clone();
-            write = Write::creating(IncomingSnapshot { record, file: None });
-        }
-
-        write.rare_parts().conf_state = Some((Box::new(members), applied));
-        self.write(write)
     }
 
     /// Changes parts of the state that have no record. Excludes writes, each of which replaces the
@@ -114,32 +87,53 @@ impl RaftLog {
         update(&mut self.shared.memory.write().state)
     }
 
-    /// Warns if the applied index moves past a configuration change that `apply_conf_change` has
-    /// not seen, while `conf_state` still equals the stored configuration. The caller has then
-    /// probably passed outdated members.
-    ///
-    /// The write is not refused, because a change that the application has rejected looks the same.
-    pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &ConfState) {
-        let ignored_change = self.state(|state| {
-            let change = *state.unapplied_changes.first()?;
-            let observed = state
-                .member_history
-                .observed_at(applied, &state.unapplied_changes);
-            let is_suspect =
-                change <= applied && observed.is_none() && *state.conf_state == *conf_state;
-            is_suspect.then_some(change)
-        });
-
-        if let Some(change) = ignored_change
-            && !self.trusts_conf_states.load(Ordering::Relaxed)
-        {
-            log::warn!(
-                "group {}: index {applied} is recorded with the members from before the \
-                 configuration change at {change}; unless that change had no effect, a restart \
-                 will count votes wrongly; pass the result of apply_conf_change, not conf_state()",
-                self.group
-            );
+    /// Returns the configuration changes at these indexes.
+    pub(crate) fn read_changes(&self, indexes: &[u64]) -> Result<Vec<Entry>> {
+        let mut changes = Vec::new();
+        for &index in indexes {
+            changes.extend(self.fetch(index, index + 1, None)?);
         }
+        Ok(changes)
+    }
+
+    /// Refuses to record the stored members again for an `index` past changes that alter them,
+    /// unless `apply_conf_change` has shown the result.
+    ///
+    /// Without a started node, the caller may be a migration, so it only gets a warning.
+    pub(crate) fn check_members_are_new(&self, index: u64, members: &ConfState) -> Result<()> {
+        if self.trusts_conf_states.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let passed_changes = self.state(|state| {
+            let changes = &state.unapplied_changes;
+            let is_suspect = state.conf_state.has_same_members(members)
+                && state.member_history.observed_at(index, changes).is_none();
+            let passed = changes.iter().copied().filter(|change| *change <= index);
+            if is_suspect {
+                passed.collect()
+            } else {
+                Vec::new()
+            }
+        });
+        let Some(change) = passed_changes.first() else {
+            return Ok(());
+        };
+        if !alter_members(members, &self.read_changes(&passed_changes)?) {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "index {index} cannot have the members from before the configuration change at \
+             {change}, or a restart would count votes wrongly; apply the change first and pass its \
+             result, not conf_state(); if your loop rejects changes, call trust_conf_states after \
+             each open"
+        );
+        if self.state(|state| state.is_started) {
+            return Err(Error::invalid("conf_state", reason));
+        }
+        log::warn!("group {}: {reason}", self.group);
+        Ok(())
     }
 }
 

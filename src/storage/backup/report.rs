@@ -1,13 +1,9 @@
 //! The result of a backup, and the rule for the groups whose data it lacks.
 
-use prost::Message as _;
-
 use crate::db::Db;
 use crate::error::Result;
-use crate::log::{metadata, recovery};
-
-/// The name of the metadata record in which a `DurableNode` keeps its identity.
-const NODE_RECORD: &[u8] = b"durable-node";
+use crate::log::recovery;
+use crate::log::safeguards::DataPlace;
 
 /// The result of a [backup](crate::RaftStore::backup).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +15,9 @@ pub struct BackupReport {
     ///
     /// Their nodes last started with data in [another database](crate::StateIndex::External), and
     /// their logs lack entries that no stored snapshot covers. Keep a copy of that database with
-    /// the backup, or create a snapshot of the data and make the backup again.
+    /// the backup, or create a snapshot of the data and make the backup again. The group of
+    /// [another library](crate::StartingNode::OtherLibrary) has no stored snapshot, so it is listed
+    /// once its log is compacted.
     pub incomplete_groups: Vec<u64>,
 }
 
@@ -28,7 +26,7 @@ impl BackupReport {
     pub(super) fn of(db: &Db) -> Result<Self> {
         Ok(BackupReport {
             store_id: db.store_id()?,
-            incomplete_groups: incomplete_groups(db)?,
+            incomplete_groups: incomplete_groups(db, |_| None)?,
         })
     }
 
@@ -38,48 +36,36 @@ impl BackupReport {
     }
 }
 
-/// The fields of a `DurableNode`'s identity that tell where its data is.
-#[derive(prost::Message)]
-struct NodeRecord {
-    #[prost(bool, tag = "5")]
-    has_data_in_store: bool,
-    #[prost(bool, optional, tag = "10")]
-    has_data_in_memory: Option<bool>,
-}
-
 /// Returns the groups whose data is in another database, and cannot be rebuilt from `db`.
-pub(crate) fn incomplete_groups(db: &Db) -> Result<Vec<u64>> {
+/// `unrecorded_place` is asked for each group that has not recorded the place of its data.
+pub(crate) fn incomplete_groups(
+    db: &Db,
+    unrecorded_place: impl Fn(u64) -> Option<DataPlace>,
+) -> Result<Vec<u64>> {
     let mut groups = Vec::new();
     for group in db.groups_with_any_record()? {
-        if has_external_data(db, group)? && !can_rebuild(db, group)? {
+        let record = recovery::applied_record(db, group)?;
+        let recorded_place = record.as_ref().and_then(DataPlace::decode);
+        if let Some(place) = recorded_place.or_else(|| unrecorded_place(group))
+            && lacks_data(db, group, place)?
+        {
             groups.push(group);
         }
     }
     Ok(groups)
 }
 
-/// Returns whether the last node of a group is known to have kept its data in another database.
-fn has_external_data(db: &Db, group: u64) -> Result<bool> {
-    let Some(applied) = recovery::applied_record(db, group)? else {
-        return Ok(false);
+/// Returns whether the log of a group with its data in `place` lacks entries that it would need to
+/// rebuild that data.
+fn lacks_data(db: &Db, group: u64, place: DataPlace) -> Result<bool> {
+    let covered_index = match place {
+        DataPlace::Memory | DataPlace::Store => return Ok(false),
+        DataPlace::External => {
+            recovery::snapshot_record(db, group)?.map_or(0, |snapshot| snapshot.index)
+        }
+        DataPlace::OtherLibrary => 0,
     };
-    if applied.has_external_data || applied.owner.is_some() {
-        return Ok(applied.has_external_data);
-    }
-
-    // The group has no record of a start, so an earlier release has written it last. Only a
-    // `DurableNode` has noted the location of its data then.
-    let record = metadata::get(db, group, NODE_RECORD)?.unwrap_or_default();
-    let node = NodeRecord::decode(record.as_slice()).unwrap_or_default();
-    Ok(!node.has_data_in_store && node.has_data_in_memory == Some(false))
-}
-
-/// Returns whether the log of a group has all entries after its snapshot, or all entries if there
-/// is no snapshot.
-fn can_rebuild(db: &Db, group: u64) -> Result<bool> {
-    let snapshot = recovery::snapshot_record(db, group)?;
-    let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
 
     let log = recovery::stored_range(db, group);
-    Ok(log.is_some_and(|log| log.start <= snapshot_index.saturating_add(1)))
+    Ok(log.is_none_or(|log| log.start > covered_index.saturating_add(1)))
 }

@@ -83,7 +83,7 @@ impl OwnedFamilies {
         let log = &self.storage.group.log;
         let snapshot_index = log.state(GroupState::snapshot_index);
         let mut first_write = self.storage.batch();
-        first_write.rare_parts().declaration = Some(Declaration::ImportBegins(snapshot_index));
+        first_write.rare_parts().declarations = vec![Declaration::ImportBegins(snapshot_index)];
         self.delete_all_rows(first_write)?;
         self.free_deleted_rows()?;
 
@@ -92,7 +92,7 @@ impl OwnedFamilies {
         }
         decoder.finish()?;
 
-        log.declare(Declaration::ImportEnds(snapshot_index))
+        log.declare(vec![Declaration::ImportEnds(snapshot_index)])
     }
 
     /// Writes the next family of an export, in parts of about [`IMPORT_WRITE_BYTES`].
@@ -182,6 +182,6 @@ impl RaftMachineStorage {
     /// [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for [`Batch::write`].
     pub fn require_imports(&self, are_required: bool) -> Result<()> {
         let declaration = Declaration::RequiresImports(are_required);
-        self.group.log.declare(declaration)
+        self.group.log.declare(vec![declaration])
     }
 }

@@ -193,7 +193,24 @@ impl Archive {
         tar.args(["--extract", "--gzip", "--touch", "--no-same-owner"]);
         tar.arg("--file").arg(&self.0);
         run(tar.arg("--directory").arg(dir.path()));
+
+        // The stores of these two releases have not recorded their directory, and need no step.
+        if !self.is_of_release("format-7") && !self.is_of_release("format-8") {
+            confirm_moves(dir.path());
+        }
         Unpacked(dir)
+    }
+}
+
+/// Confirms the move of each store below `dir`, as an operator does.
+fn confirm_moves(dir: &Path) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            confirm_moves(&path);
+        } else if path.ends_with("sync-marker") || path.ends_with("borrowed-sync-marker") {
+            fs::write(dir.join("move-confirmed"), "").unwrap();
+        }
     }
 }
 

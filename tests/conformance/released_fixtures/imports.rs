@@ -3,15 +3,14 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use raft_rocks::{ErrorKind, OwnedFamilies, Result, StateIndex, raft_config};
+use raft_rocks::OwnedFamilies;
 use raft_rocks_testkit::fixtures::plain_loop::{
     Database, History, Host, Location, Replica, export, family, read_rows,
 };
 use raft_rocks_testkit::fixtures::{End, Fixture};
 
-use super::{describe_store, finish, open_whole};
-use crate::common::sole_voter::{Node, start};
-use crate::common::{assert_refused, snapshot};
+use super::{assert_refused_without_import, describe_store, finish, open_whole, start_on_rows};
+use crate::common::snapshot;
 
 /// The import of a received snapshot has written only some of its rows.
 const INTERRUPTED: History = History { group: 1, node: 1 };
@@ -27,19 +26,6 @@ const VALUE_LIKE_AN_EXPORT: &str = "RRROWS is my value";
 fn claim(host: &Host, group: u64) -> OwnedFamilies {
     let storage = host.store.group(group).unwrap();
     storage.claim_families(&[&family(group)]).unwrap()
-}
-
-/// Starts node 1 on the rows as they are. A [`Replica`] would repeat their import first.
-fn start_on_rows(host: &Host, group: u64) -> Result<Node> {
-    let storage = host.store.group(group).unwrap();
-    start(&storage, &raft_config(1), StateIndex::Store)
-}
-
-#[track_caller]
-pub fn assert_refused_without_import(host: &Host, group: u64) {
-    let _rows = claim(host, group);
-    let started = start_on_rows(host, group);
-    assert_refused(started, ErrorKind::InvalidInput, "not imported");
 }
 
 fn write_interrupted(host: &Host) {

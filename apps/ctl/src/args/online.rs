@@ -18,7 +18,7 @@ pub enum OnlineCommand {
     OkToStop(OkToStopArgs),
     /// Online: creates a cluster on an empty node, once all its seeds have answered that they have none; does nothing on a member
     Init(Target),
-    /// Online: lets a node run at its new address; its original must never run again
+    /// Online: lets a node run at its new address or in its new directory; its original must never run again
     ConfirmMove(Target),
     /// Online: invites an empty node, also one with a removed number, or promotes a learner
     Add(AddArgs),

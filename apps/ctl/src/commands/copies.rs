@@ -1,9 +1,12 @@
 //! `backup` and `restore`.
 
+use std::path::Path;
+
 use anyhow::{Context as _, Result};
 use raft_rocks::{RaftStore, tools};
 
 use super::incomplete;
+use super::read::StoreReader;
 use crate::args::{Common, CopyArgs};
 use crate::directory::{check_destination, check_owner};
 use crate::exit::Exit;
@@ -21,7 +24,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     let id = hex(&report.store_id);
 
     outln!("backup of store {id} in {}", args.to.display());
-    Ok(incomplete::report(&report.incomplete_groups))
+    report_incomplete(common, &args.to)
 }
 
 pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
@@ -36,12 +39,17 @@ pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
     drop(opening);
 
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
-    let incomplete_groups = store.incomplete_groups()?;
     store.close()?;
 
     eprintln!(
         "The store lacks all votes and entries since the backup. Use it only to create a new cluster; \
          in the old one its node may vote twice in a term."
     );
-    Ok(incomplete::report(&incomplete_groups))
+    report_incomplete(common, &args.to)
+}
+
+/// Names the groups whose data the new copy in `dir` lacks, and returns the exit code.
+fn report_incomplete(common: &Common, dir: &Path) -> Result<Exit> {
+    let reader = StoreReader::open(common, dir)?;
+    Ok(incomplete::report(&incomplete::groups(&reader.view)?))
 }

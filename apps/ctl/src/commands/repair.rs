@@ -219,7 +219,7 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
         ),
         Outcome::Done(undo) => eprintln!(
             "The undo copy is {}. You can undo the repair only until the node starts again: replace \
-             the store with the copy, and delete its file `unrestored-backup`.",
+             the store with the copy, and rename its file `unrestored-backup` to `move-confirmed`.",
             undo.display()
         ),
     }

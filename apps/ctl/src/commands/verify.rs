@@ -17,8 +17,9 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     // Corruption takes precedence, and can make the records of a group unreadable.
     let mut exit = diagnosis.plan.exit;
     let mut incomplete_groups = Vec::new();
-    if exit == Exit::Sound {
-        incomplete_groups = reader.view.incomplete_groups()?;
+    let is_backup = reader.view.check_restored().is_err();
+    if exit == Exit::Sound && is_backup {
+        incomplete_groups = incomplete::groups(&reader.view)?;
         exit = incomplete::report(&incomplete_groups);
     }
 

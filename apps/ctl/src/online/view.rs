@@ -25,7 +25,7 @@ impl View {
         let Some(raft) = status.raft else {
             return Err(Failure::refused(match status.phase() {
                 Phase::Moved => {
-                    "the node has a new address; run `confirm-move` if its original is gone"
+                    "the node has a new address or directory; run `confirm-move` if its original is gone"
                 }
                 Phase::Stopped => "the node has stopped; its log has the cause",
                 _ => {

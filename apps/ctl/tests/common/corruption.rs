@@ -217,6 +217,7 @@ pub fn set_format(db: &Records, version: u32) {
         version,
         store_id: vec![7; 16],
         owns_database: true,
+        ..StoreFormat::default()
     };
     db.put(keys::FORMAT, record::encode_format(&format))
         .unwrap();

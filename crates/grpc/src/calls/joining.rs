@@ -48,14 +48,14 @@ pub(super) async fn try_init(call: &Call, requested: Instant) -> Result<()> {
     start(call, Start::Init, guard).await
 }
 
-/// Starts a node that has a new address and has been waiting for its operator's confirmation.
+/// Starts a node that has moved, and has been waiting for its operator's confirmation.
 pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
     let guard = lock_first_start(call).await?;
     match call.shared.phase() {
         Phase::Moved => start(call, Start::ConfirmMove, guard).await,
         Phase::Stopped => Err(call.shared.mailbox.stopped_error()),
         _ => Err(Error::invalid(
-            "this node waits for no confirmation; confirm the move on the node with the new address",
+            "this node waits for no confirmation; confirm the move on the node with the new address or directory",
         )),
     }
 }

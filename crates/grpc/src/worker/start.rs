@@ -5,7 +5,8 @@
 //!    cluster's id, so a record that an interrupted start has left behind is never used.
 //! 2. A node runs only at the address in its record. A copy of its store at another address thus
 //!    sends nothing, not even while it would replay its log.
-//! 3. A node keeps its cluster's id at a new address only after a confirmation.
+//! 3. A node keeps its cluster's id at a new address or in a new directory only after a
+//!    confirmation.
 //! 4. The option `force_new_cluster` takes effect on one node and once, because it names a number,
 //!    and a cluster whose id the forced one does not have.
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use prost::Message as _;
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{Provenance, RaftMachineStorage};
 use raft_rocks_node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
@@ -44,9 +45,9 @@ struct Membership {
     lineage: Option<Lineage>,
 }
 
-/// Restarts the node of the store. Returns `Waiting` if the store is empty, or if the node has a
-/// new address, because the store may then be a copy. A sole member with a new address does not
-/// wait, but forms a new cluster from its data. So does the survivor of `force_new_cluster`.
+/// Restarts the node of the store. Returns `Waiting` if the store is empty, or if it may be a copy,
+/// because the node has a new directory or a new address. A sole member does not wait in that
+/// case, but forms a new cluster from its data. So does the survivor of `force_new_cluster`.
 ///
 /// Fails if the store belongs to another number or program, or may have lost votes.
 pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Opened<M>> {
@@ -106,7 +107,8 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         )));
     }
 
-    if *address == shared.options.address {
+    let is_copy = storage.provenance() == Provenance::Copy;
+    if *address == shared.options.address && !is_copy {
         return membership.restart(shared, machine).map(Opened::Running);
     }
 
@@ -117,9 +119,15 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         return force_new_cluster(shared, machine, Some(membership), lineage).map(Opened::Running);
     }
 
+    let place = if is_copy {
+        "in another directory".to_owned()
+    } else {
+        format!("at {address}")
+    };
     log::warn!(
-        "node {number} of cluster {} last ran at {address}, so this directory may be a copy; if \
-         the original is gone, confirm the move at {}; to form a separate cluster, {}",
+        "node {number} of cluster {} last ran {place}, so its store may be an older copy; if it is \
+         the newest one and the original will never run again, confirm the move at {}; otherwise \
+         move the directory aside to replace the node; to form a separate cluster, {}",
         membership.cluster,
         shared.options.address,
         membership.as_survivor(shared).advice()
@@ -165,7 +173,10 @@ pub(super) fn begin<M: Machine>(
             membership.into_event_loop(shared, node)
         }
         Start::ConfirmMove => match Membership::load(&storage)? {
-            Some(membership) => membership.restart(shared, machine),
+            Some(membership) => {
+                storage.store().confirm_move()?;
+                membership.restart(shared, machine)
+            }
             None => Err(shared.not_running()),
         },
     }

@@ -102,7 +102,8 @@ async fn original_is_refused_after_the_move_of_its_copy() {
     let mut cluster = prepared(2).formed().await;
     let original_options = cluster.options(2);
     cluster.kill(2).await;
-    copy_dir(&cluster.dir(2), &cluster.dir(9)).unwrap();
+    std::fs::rename(cluster.dir(2), cluster.dir(9)).unwrap();
+    copy_dir(&cluster.dir(9), &cluster.dir(2)).unwrap();
     start_elsewhere(&mut cluster, 2)
         .await
         .confirm_move()

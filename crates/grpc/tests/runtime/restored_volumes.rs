@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use raft_rocks_grpc::{ErrorKind, Node};
-use raft_rocks_testkit::copy_dir;
+use raft_rocks_testkit::{copy_dir, roll_back};
 
 use crate::cluster::{Cluster, prepared};
 use crate::machine::Counter;
@@ -20,8 +20,7 @@ fn take_snapshot(cluster: &Cluster, number: u64) {
 }
 
 fn restore_snapshot(cluster: &Cluster, number: u64) {
-    fs::remove_dir_all(cluster.dir(number)).unwrap();
-    fs::rename(snapshot_dir(cluster, number), cluster.dir(number)).unwrap();
+    roll_back(&cluster.dir(number), &snapshot_dir(cluster, number)).unwrap();
 }
 
 fn term_of(node: &Node<Counter>) -> u64 {

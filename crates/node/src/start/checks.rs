@@ -1,6 +1,6 @@
 //! The checks that a store suits the start which the application has chosen. They write nothing.
 
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{Admission, RaftMachineStorage, StartingNode};
 
 use crate::error::{Error, Reason, Result};
 use crate::machine::context::{Context, WriteMode};
@@ -79,23 +79,42 @@ fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
     Ok(stored)
 }
 
-/// Checks that `config` is valid, and that the store has the `expected` contents, belongs to no
-/// other node, and is not known to contradict its cluster.
+/// Asks the store to admit `node`. The admission then starts its `RawNode`.
+pub(super) fn admit(storage: &RaftMachineStorage, node: StartingNode) -> Result<Admission> {
+    // raft-rs must not load a whole snapshot to send it. The node sends its data in chunks.
+    Ok(storage.clone().with_snapshot_references().admit(node)?)
+}
+
+/// Checks that `config` is valid, and that the store has the `expected` contents, admits the node,
+/// and is not known to contradict its cluster.
 ///
 /// Returns the stored identity, or at a first start the identity that `config` describes.
 pub(super) fn check_start(
     storage: &RaftMachineStorage,
     config: &NodeConfig,
     expected: StoreContents,
-) -> Result<Identity> {
-    let requested_identity = new_identity(storage, config)?;
-    let stored = stored_identity(storage)?;
-    if let Some(stored) = &stored {
-        stored.check_not_forced(storage.hard_state().commit)?;
-        stored.check(&requested_identity)?;
-        stored.check_history(storage.log_range().end - 1)?;
-    }
+) -> Result<(Identity, Admission)> {
+    let requested = new_identity(storage, config)?;
+    let Some(stored) = stored_identity(storage)? else {
+        check_contents(storage, None, expected)?;
+        let admission = admit(storage, StartingNode::Id(requested.node))?;
+        return Ok((requested, admission));
+    };
 
+    stored.check_not_forced(storage.hard_state().commit)?;
+    let admission = admit(storage, stored.restart_as(requested.node))?;
+    stored.check_cluster(&requested.cluster)?;
+    stored.check_history(storage.log_range().end - 1)?;
+    check_contents(storage, Some(&stored), expected)?;
+    Ok((stored, admission))
+}
+
+/// Refuses a store with this `stored` identity unless it has the `expected` contents.
+fn check_contents(
+    storage: &RaftMachineStorage,
+    stored: Option<&Identity>,
+    expected: StoreContents,
+) -> Result<()> {
     let has_raft_state = storage.hard_state().term > 0
         || storage.log_range().end > 1
         || !storage.conf_state().voters.is_empty();
@@ -120,7 +139,7 @@ pub(super) fn check_start(
         let exists = contents > expected;
         return Err(Error(Reason::WrongStart { advice, exists }));
     }
-    Ok(stored.unwrap_or(requested_identity))
+    Ok(())
 }
 
 /// Describes the durable data of a machine, or returns `None` if it has none.

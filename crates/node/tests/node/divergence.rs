@@ -1,13 +1,11 @@
 //! Clusters in which some stores are put back from older copies, as from snapshots of volumes.
 
-use std::fs;
-use std::path::PathBuf;
-
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft_rocks::RaftStore;
 use raft_rocks_node::ErrorKind::Corruption;
 use raft_rocks_node::Outcome;
+use std::path::PathBuf;
 
 use crate::common::copy_live;
 use crate::harness::counters::Place;
@@ -35,8 +33,7 @@ impl Cluster {
             member.may_diverge = true;
         }
         for Volume { id, dir } in volumes {
-            self.lose_store(id);
-            fs::rename(dir, self.dir(id)).unwrap();
+            self.roll_back(id, &dir);
         }
     }
 
@@ -251,8 +248,7 @@ fn older_copy_commits_no_replaced_entry() {
     cluster.cut_off(&[]);
     cluster.tick(&[leader], ELECTION_TICKS);
 
-    cluster.lose_store(1);
-    fs::rename(volume.dir, cluster.dir(1)).unwrap();
+    cluster.roll_back(1, &volume.dir);
     cluster.member(1).may_diverge = true;
     cluster.start(1, Node::restart).unwrap();
 

@@ -63,30 +63,6 @@ fn backup_of_the_store_is_complete_only_with_the_snapshot_of_a_begun_backup() {
     assert!(store.backup(begun).unwrap().is_complete());
 }
 
-/// A store of an earlier release has the node's identity, but no record of a start. Such a group is
-/// imitated by a copy of the identity in a group without a snapshot, whose log begins at 2.
-#[test]
-fn backup_finds_external_data_by_the_identity_of_a_node_that_has_not_restarted() {
-    const RECORD: &str = "durable-node";
-
-    let root = tempfile::tempdir().unwrap();
-    let options = raft_rocks_testkit::small_files();
-    let store = RaftStore::create(root.path().join("store"), options).unwrap();
-    for (group, place) in [(1, Place::Memory), (2, Place::File), (3, Place::Store)] {
-        let mut cluster = Cluster::new(1, place);
-        let identity = cluster.node(1).storage().metadata(RECORD).unwrap().unwrap();
-
-        let storage = store.group(group).unwrap();
-        let founding = storage
-            .batch()
-            .bootstrap_without_snapshot((vec![1], vec![]));
-        founding.put_metadata(RECORD, identity).write().unwrap();
-    }
-
-    let report = store.backup(root.path().join("backup")).unwrap();
-    assert_eq!(report.incomplete_groups, [2]);
-}
-
 /// Regression: the node kept trying to store that snapshot, and each attempt filled its disk.
 #[test]
 fn abandoned_backup_causes_no_snapshot() {

@@ -186,7 +186,8 @@ fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one(effort: Effor
 
         let image = group.dirs[&3].with_extension("killed");
         copy_live(group.nodes[&3].storage().store(), &group.dirs[&3], &image);
-        group.dirs.insert(3, image);
+        group.nodes.remove(&3);
+        raft_rocks_testkit::roll_back(&group.dirs[&3], &image).unwrap();
         group.restart(3, tables(3));
 
         assert!(has_rows_of_leader(&group, 3));

@@ -2,9 +2,16 @@
 
 use std::io::{Read, Write};
 
-use raft_rocks::SnapshotReference;
-use raft_rocks_node::{Context, DataLocation, MachineResult, StateMachine};
+use raft_rocks::{RaftStore, SnapshotReference, StateIndex, raft_config};
+use raft_rocks_node::ErrorKind::InvalidInput;
+use raft_rocks_node::{
+    Context, DataLocation, DurableNode, MachineResult, NodeConfig, StateMachine,
+};
+use raft_rocks_testkit::scratch;
 
+use crate::common::sole_voter::start;
+use crate::common::unsynced;
+use crate::harness::assert_refused;
 use crate::harness::group::Group;
 
 const FAMILY: &str = "register";
@@ -72,4 +79,83 @@ fn node_joins_and_restarts_whatever_the_bytes_of_the_snapshot() {
         group.wait_seconds(1);
         assert_eq!(value(&group, 2), b"later", "{:?}", group.errors);
     }
+}
+
+/// Regression: the second start took the requests for snapshots away from the first node.
+#[test]
+fn group_with_a_running_node_refuses_each_start_and_still_serves_snapshots() {
+    let mut group = Group::new(&[FAMILY]);
+    group.bootstrap(1, || Register);
+    group.apply("value");
+    let storage = group.node(1).storage().clone();
+    let config = group.config.clone();
+    let mut forced = config.clone();
+    forced.cluster = "forced".to_owned();
+
+    let advice = "has a running node";
+    let restarted = DurableNode::restart(storage.clone(), config.clone(), Register);
+    assert_refused(restarted, InvalidInput, advice);
+    let replaced = DurableNode::force_new_cluster(storage.clone(), forced, Register, 0);
+    assert_refused(replaced, InvalidInput, advice);
+    let plain = start(&storage, &raft_config(1), StateIndex::Store);
+    assert_refused(plain, InvalidInput, advice);
+
+    group.join(2, Register);
+    assert_eq!(value(&group, 2), b"value");
+
+    group.nodes.remove(&1);
+    DurableNode::restart(storage, config, Register).unwrap();
+}
+
+#[test]
+fn adoption_refuses_the_store_of_another_member() {
+    let dir = scratch().unwrap();
+    let options = unsynced().with_column_families([FAMILY]);
+    let storage = RaftStore::create(&dir, options).unwrap().group(0).unwrap();
+    storage.bootstrap(([1, 2], []), b"value").unwrap();
+    start(&storage, &raft_config(1), StateIndex::Memory(1)).unwrap();
+    let adopt = |id| DurableNode::adopt(storage.clone(), NodeConfig::new("test", id), Register);
+
+    assert_refused(adopt(2), InvalidInput, "belongs to node 1");
+    adopt(1).unwrap();
+}
+
+/// A machine in memory without a state.
+struct Stateless;
+
+impl StateMachine for Stateless {
+    type Output = ();
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn restart_of_10_000_unchanged_groups_takes_no_write_and_no_sync() {
+    const GROUPS: std::ops::Range<u64> = 0..10_000;
+    let dir = scratch().unwrap();
+    let config = || NodeConfig::new("test", 1);
+    let store = RaftStore::create(&dir, unsynced()).unwrap();
+    for group in GROUPS {
+        let storage = store.group(group).unwrap();
+        DurableNode::bootstrap(storage, config(), Stateless, &[1, 2, 3]).unwrap();
+    }
+    store.close().unwrap();
+
+    let store = RaftStore::open(&dir, Default::default()).unwrap();
+    for group in GROUPS {
+        DurableNode::restart(store.group(group).unwrap(), config(), Stateless).unwrap();
+    }
+
+    let stats = store.stats();
+    assert_eq!((stats.writes, stats.syncs), (0, 0));
 }

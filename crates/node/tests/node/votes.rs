@@ -1,7 +1,5 @@
 //! The votes of nodes whose stores are new, or older than they should be.
 
-use std::fs;
-
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks_node::ErrorKind::{Busy, Corruption};
 
@@ -27,8 +25,7 @@ fn exposed_older_copy_refuses_to_restart_but_can_force_a_cluster() {
     cluster.start(2, Node::restart).unwrap();
     cluster.propose(1);
 
-    cluster.lose_store(2);
-    fs::rename(copy, cluster.dir(2)).unwrap();
+    cluster.roll_back(2, &copy);
     cluster.start(2, Node::restart).unwrap();
 
     (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());

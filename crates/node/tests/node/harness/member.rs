@@ -516,7 +516,6 @@ impl Member {
 
         drop(probe);
         self.close();
-        fs::remove_dir_all(&dir).unwrap();
-        fs::rename(image, dir).unwrap();
+        raft_rocks_testkit::roll_back(&dir, &image).unwrap();
     }
 }

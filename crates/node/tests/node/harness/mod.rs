@@ -249,6 +249,12 @@ impl Cluster {
         std::fs::remove_dir_all(self.dir(id)).unwrap();
     }
 
+    /// Stops a node, and returns its disk to the state of an earlier copy of its store.
+    pub fn roll_back(&mut self, id: u64, image: &std::path::Path) {
+        self.stop(id);
+        raft_rocks_testkit::roll_back(&self.dir(id), image).unwrap();
+    }
+
     pub fn node(&mut self, id: u64) -> &mut Node {
         match &mut self.member(id).running {
             Some(Running::Durable(node, _)) => node,
