@@ -13,6 +13,7 @@ mod certificates;
 mod cluster;
 mod commands;
 mod connections;
+mod copies;
 mod corruption;
 mod echo;
 mod failed_commands;
