@@ -14,6 +14,8 @@ mod embed_async;
 mod embed_storage;
 #[path = "../common/heap.rs"]
 mod heap;
+#[path = "../common/images.rs"]
+mod images;
 #[path = "../common/process.rs"]
 mod process;
 #[path = "../../examples/shards.rs"]
@@ -72,6 +74,7 @@ mod sizes;
 mod skips;
 mod small_snapshots;
 mod snapshots;
+mod sound_loops;
 mod starts;
 mod store;
 mod store_batch;
