@@ -13,6 +13,7 @@
 //! recovery, `RAFT_ROCKS_IO_STATE=write:table:3:die/cut` also selects the crash to recover from.
 
 mod child;
+mod moves;
 mod recovery;
 mod run;
 mod upgrade;
