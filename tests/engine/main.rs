@@ -14,8 +14,6 @@ mod embed_async;
 mod embed_storage;
 #[path = "../common/heap.rs"]
 mod heap;
-#[path = "../common/images.rs"]
-mod images;
 #[path = "../common/process.rs"]
 mod process;
 #[path = "../../examples/shards.rs"]

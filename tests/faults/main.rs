@@ -10,8 +10,6 @@
 
 #[path = "../common/mod.rs"]
 mod common;
-#[path = "../common/images.rs"]
-mod images;
 mod io_shim;
 #[path = "../common/process.rs"]
 mod process;

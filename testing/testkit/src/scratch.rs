@@ -98,30 +98,26 @@ pub fn copy_without_reserve(from: &Path, to: &Path) -> io::Result<()> {
     copy_except(from, to, &["reserve"])
 }
 
-/// Replaces the contents of `dir` by those of its copy `image`, which is then gone. The
-/// subdirectories stay the same ones, as they do when a disk returns to an earlier state. A store
-/// in `dir` thus does not count as a copy.
+/// Replaces the files below `dir` by those of its copy `image`. The directories stay, as they do
+/// when a disk returns to an earlier state, so a store in `dir` does not count as a copy.
 ///
 /// # Errors
-/// A file cannot be deleted or moved.
+/// A file cannot be deleted, read or written.
 pub fn roll_back(dir: &Path, image: &Path) -> io::Result<()> {
+    remove_files(dir)?;
+    copy_dir(image, dir)
+}
+
+fn remove_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let counterpart = image.join(entry.file_name());
-        if !entry.file_type()?.is_dir() {
-            fs::remove_file(entry.path())?;
-        } else if counterpart.is_dir() {
-            roll_back(&entry.path(), &counterpart)?;
+        if entry.file_type()?.is_dir() {
+            remove_files(&entry.path())?;
         } else {
-            fs::remove_dir_all(entry.path())?;
+            fs::remove_file(entry.path())?;
         }
     }
-
-    for entry in fs::read_dir(image)? {
-        let entry = entry?;
-        fs::rename(entry.path(), dir.join(entry.file_name()))?;
-    }
-    fs::remove_dir(image)
+    Ok(())
 }
 
 fn copy_except(from: &Path, to: &Path, skipped_names: &[&str]) -> io::Result<()> {

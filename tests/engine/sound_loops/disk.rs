@@ -9,7 +9,6 @@ use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
 
 use crate::common::{copy_live, sync_marker_file, wal_files};
-use crate::images::put_back;
 
 pub struct Disk {
     dir: TempDir,
@@ -52,7 +51,7 @@ impl Disk {
         // The store also syncs in the background, so only now are all syncs in the image known.
         self.observe();
         store.close().unwrap();
-        put_back(image.path(), self.path());
+        raft_rocks_testkit::roll_back(self.path(), image.path()).unwrap();
 
         // One draw in any case, so that the length of a record cannot change the rest of the run.
         let mut rng = rng.fork();

@@ -17,7 +17,6 @@ use raft_rocks_testkit::{Effort, brief_and_thorough, copy_dir, scratch, small_fi
 use super::run::Left;
 use super::{report, shim, try_all};
 use crate::common::hard_state;
-use crate::images::put_back;
 use crate::io_shim::{Case, DIED, Durable, Places, Shim, ShimRun, cases};
 use crate::process::test_process;
 
@@ -216,7 +215,7 @@ impl Ran {
         // The file is either gone, or confirms the move at the next open.
         let must_start = *way == Way::File || (*way == Way::Call && self.exit_code == Some(0));
         for (left, image) in images {
-            put_back(&image, &places.root);
+            raft_rocks_testkit::roll_back(&places.root, &image).unwrap();
             let wrong = match check_store(*kind, &places.root) {
                 Ok(false) if must_start => "the confirmation is lost".to_owned(),
                 Ok(true) if *way == Way::Omitted => "an unconfirmed copy starts".to_owned(),

@@ -21,6 +21,7 @@ fn take_snapshot(cluster: &Cluster, number: u64) {
 
 fn restore_snapshot(cluster: &Cluster, number: u64) {
     roll_back(&cluster.dir(number), &snapshot_dir(cluster, number)).unwrap();
+    fs::remove_dir_all(snapshot_dir(cluster, number)).unwrap();
 }
 
 fn term_of(node: &Node<Counter>) -> u64 {

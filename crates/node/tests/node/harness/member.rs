@@ -517,5 +517,6 @@ impl Member {
         drop(probe);
         self.close();
         raft_rocks_testkit::roll_back(&dir, &image).unwrap();
+        fs::remove_dir_all(image).unwrap();
     }
 }

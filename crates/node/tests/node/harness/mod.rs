@@ -253,6 +253,7 @@ impl Cluster {
     pub fn roll_back(&mut self, id: u64, image: &std::path::Path) {
         self.stop(id);
         raft_rocks_testkit::roll_back(&self.dir(id), image).unwrap();
+        std::fs::remove_dir_all(image).unwrap();
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
