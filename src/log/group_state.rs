@@ -142,23 +142,19 @@ impl GroupState {
             // A snapshot that has been stored since has nothing to do with this import.
             Declaration::ImportBegins(index) | Declaration::ImportEnds(index)
                 if index != self.snapshot_index() => {}
-            Declaration::ImportBegins(_) => self.mark_import(Import::Missing),
-            Declaration::ImportEnds(index) if index < self.applied => {
-                self.mark_import(Import::Behind);
+            Declaration::ImportBegins(_) => self.safeguards.import = Some(Import::Missing),
+            Declaration::ImportEnds(index) => {
+                let is_behind = index < self.applied && self.has_snapshot_data();
+                self.safeguards.import = is_behind.then_some(Import::Behind);
             }
-            Declaration::ImportEnds(_) => self.safeguards.import = None,
         }
     }
 
-    /// Notes the state of the stored snapshot's import. A snapshot without data has no export.
-    pub(crate) fn mark_import(&mut self, import: Import) {
-        if self
-            .snapshot
+    /// Returns whether a snapshot with data is stored. No other one can hold an export.
+    pub(crate) fn has_snapshot_data(&self) -> bool {
+        self.snapshot
             .as_ref()
             .is_some_and(|stored| stored.data_bytes > 0)
-        {
-            self.safeguards.import = Some(import);
-        }
     }
 
     /// Refuses to let a started node continue on rows that are not at the applied index.

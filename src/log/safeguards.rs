@@ -49,7 +49,7 @@ pub(crate) struct Safeguards {
 /// The reason why a group's rows are not at its applied index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Import {
-    /// The import of the stored snapshot is missing or incomplete.
+    /// An import is incomplete, or that of the stored snapshot is missing.
     Missing,
     /// The import is complete, and has taken the rows back behind the applied index.
     Behind,
@@ -123,13 +123,14 @@ impl Import {
     pub(crate) fn refusal(self, index: u64) -> Error {
         let reason = match self {
             Import::Missing => format!(
-                "the rows of the snapshot at index {index} are not imported; pass the result of \
-                 open_snapshot to OwnedFamilies::import first, or call require_imports(false) if \
-                 you restore them in another way"
+                "the rows for index {index} are not imported; pass their export, such as the \
+                 result of open_snapshot, to OwnedFamilies::import first, or call \
+                 require_imports(false) if you restore them in another way"
             ),
             Import::Behind => format!(
                 "an import has taken the rows back to the snapshot at index {index}; call \
-                 start_node, which applies the later entries again"
+                 start_node, which applies the later entries again; or, if the export was of \
+                 another index, call require_imports(false) and record that index"
             ),
         };
         Error::invalid("state", reason)

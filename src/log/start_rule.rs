@@ -38,7 +38,7 @@ pub enum StartingNode {
         first_store_id: [u8; 16],
     },
     /// A node of another Raft library. The store knows neither its id nor its members, so it starts
-    /// on no copy. Its state and its snapshots are outside the store.
+    /// on no copy, and on no group of raft-rs. Its state and its snapshots are outside the store.
     OtherLibrary,
 }
 
@@ -96,7 +96,12 @@ pub(crate) fn decide(
     store: &Incarnation,
 ) -> Result<()> {
     let id = match starting {
-        StartingNode::OtherLibrary => return store.check(store.provenance(owner)),
+        StartingNode::OtherLibrary => {
+            return match owner.and_then(Owner::id) {
+                Some(owner_id) => Err(store_of_raft_rs(owner_id)),
+                None => store.check(store.provenance(owner)),
+            };
+        }
         StartingNode::Id(id) => {
             let is_owner = owner.and_then(Owner::id) == Some(id);
             if !is_owner && !members.may_include(id) {
@@ -135,4 +140,12 @@ fn store_of_other_node(starting: StartingNode, id: u64, owner: u64) -> Error {
             "; if an earlier start had the wrong id, start once through with_unchecked_node_id";
     }
     Error::invalid("id", reason)
+}
+
+fn store_of_raft_rs(owner: u64) -> Error {
+    let reason = format!(
+        "the group belongs to node {owner} of raft-rs; correct the directory or the group, or \
+         begin with an empty one"
+    );
+    Error::invalid("storage", reason)
 }

@@ -106,7 +106,9 @@ impl RaftMachineStorage {
 }
 
 impl Admission {
-    /// Records that the group belongs to this node, and runs in this directory.
+    /// Records that the group belongs to this node, and runs in this directory. An id that cannot
+    /// become a member may be mistyped, so it replaces the node of an original store only with the
+    /// first write that names it.
     ///
     /// The call takes no sync, because that of the next vote covers it. It writes nothing if the
     /// record is unchanged, and a group without records gets it with its first write.
@@ -115,11 +117,23 @@ impl Admission {
     /// [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for
     /// [`Batch::write`](crate::Batch::write).
     pub fn record(&self) -> Result<()> {
-        let mut declarations = vec![Declaration::Owner(self.as_owner())];
+        let storage = &self.storage;
+        let state = storage.group.log.state(GroupState::clone);
+        let recorded = state.safeguards.owner.and_then(Owner::id);
+        let claim = match recorded.zip(self.id()) {
+            Some((recorded, id))
+                if recorded != id && storage.provenance() == Provenance::Original =>
+            {
+                self.claim_among(&storage.members_of(&state)?, &state)
+            }
+            _ => Declaration::Owner(self.as_owner()),
+        };
+
+        let mut declarations = vec![claim];
         if self.node == StartingNode::OtherLibrary {
             declarations.push(Declaration::Data(DataPlace::OtherLibrary));
         }
-        self.storage.group.log.declare(declarations)
+        storage.group.log.declare(declarations)
     }
 
     /// Returns the declaration of a node that may have a mistyped id. It becomes the owner only if

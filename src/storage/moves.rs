@@ -3,6 +3,7 @@
 //! It is one synced write of the format record, so a crash leaves it complete or missing. The file
 //! of an operator is deleted after that write, and a repeated confirmation changes nothing.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -28,12 +29,13 @@ impl RaftStore {
     /// **If it is wrong, a node can vote twice in a term,** so call it only at an operator's
     /// request. The operator can also create the empty file `move-confirmed` in the store's
     /// directory, or in the snapshot directory after [`open_with_db`](Self::open_with_db). The next
-    /// open then makes this call, and deletes the file.
+    /// open then makes this call, which deletes the file.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the store has a new [id](Self::store_id), under which none of
     ///   its groups has run. Nothing was written.
     /// - [`ErrorKind::Failed`]: as for [`Batch::write`](crate::Batch::write).
+    /// - [`ErrorKind::Io`]: the move is confirmed, but that file cannot be deleted.
     pub fn confirm_move(&self) -> Result<()> {
         let db = &self.inner.db;
         let store = &db.incarnation;
@@ -58,27 +60,40 @@ impl RaftStore {
 
         store.is_confirmed.store(true, Ordering::Release);
         log::info!("confirmed the move of the store to {}", db.path().display());
-        Ok(())
+        self.remove_move_file()
     }
 
-    /// Confirms the move if an operator has created the file for that, and deletes the file.
+    /// Confirms the move if an operator has created the file for that.
     pub(super) fn confirm_move_by_file(self) -> Result<Self> {
-        let file = &self.inner.db.incarnation.move_file;
-        if !file.try_exists().map_err(|e| Error::io("find", file, e))? {
+        let Some(file) = self.move_file()? else {
             return Ok(self);
-        }
+        };
 
         match self.confirm_move() {
             // A restored store still opens, and its starts name the remedy.
             Err(error) if error.provenance().is_some() => {
                 log::warn!("{} has no effect: {}", file.display(), error.facts());
+                self.remove_move_file()?;
             }
             confirmed => confirmed?,
         }
-
-        remove_file(file)?;
-        file.parent().map_or(Ok(()), sync_dir)?;
         Ok(self)
+    }
+
+    /// Returns the path of the operator's file if that exists.
+    fn move_file(&self) -> Result<Option<&Path>> {
+        let file = self.inner.db.incarnation.move_file.as_path();
+        let exists = file.try_exists().map_err(|e| Error::io("find", file, e))?;
+        Ok(exists.then_some(file))
+    }
+
+    /// Deletes the operator's file, which would also confirm each further copy.
+    fn remove_move_file(&self) -> Result<()> {
+        let Some(file) = self.move_file()? else {
+            return Ok(());
+        };
+        remove_file(file)?;
+        file.parent().map_or(Ok(()), sync_dir)
     }
 
     /// Returns whether the store has groups, and each is known to be from before its present id.

@@ -139,10 +139,8 @@ impl<'a> Draft<'a> {
         self.install_snapshot(record)?;
 
         self.next.observe_stored_members();
-        self.next.safeguards.import = None;
-        if self.next.safeguards.requires_imports {
-            self.next.mark_import(Import::Missing);
-        }
+        let needs_import = self.next.safeguards.requires_imports && self.next.has_snapshot_data();
+        self.next.safeguards.import = needs_import.then_some(Import::Missing);
         Ok(())
     }
 
@@ -501,10 +499,13 @@ impl<'a> Draft<'a> {
             return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
 
-        // Unless imports are declared to be those of snapshots, this says where the rows are now.
-        let safeguards = &mut self.next.safeguards;
-        if safeguards.import == Some(Import::Behind) && !safeguards.requires_imports {
-            safeguards.import = None;
+        // The call says where an import has taken the rows. A running node that imports its
+        // snapshots would only say so because it continues.
+        if self.next.safeguards.import == Some(Import::Behind) {
+            if self.next.safeguards.requires_imports {
+                self.next.check_rows_are_usable()?;
+            }
+            self.next.safeguards.import = None;
         }
         if applied > self.next.applied {
             self.next.check_rows_are_usable()?;
@@ -566,6 +567,9 @@ impl<'a> Draft<'a> {
         let snapshot = self.next.snapshot_index();
         let last_deleted = to - 1;
         self.next.check_restartable_without(last_deleted)?;
+        if last_deleted > snapshot {
+            self.next.check_rows_are_usable()?;
+        }
 
         let can_send_snapshot = last_deleted <= snapshot || has_producer;
         if last_deleted > applied || !can_send_snapshot {

@@ -4,6 +4,7 @@ use super::checks::has_same_term_and_vote;
 use super::request::Write;
 use crate::db::Incarnation;
 use crate::error::Result;
+use crate::format::record::Owner;
 use crate::log::group_state::GroupState;
 
 /// Updates the owner in `next`, the state that `write` makes of `old`.
@@ -39,8 +40,15 @@ pub(super) fn update_owner(
         let mut ids = next.conf_state.ids().peekable();
         ids.peek().is_some() && ids.all(|id| id == vote) && next.unapplied_changes.is_empty()
     };
-    if has_voted && next.admitted.is_none() && !is_alone() {
-        store.check(store.provenance(next.safeguards.owner))?;
+    if !has_voted || next.admitted.is_some() {
+        return Ok(());
     }
+    if !is_alone() {
+        return store.check(store.provenance(next.safeguards.owner));
+    }
+
+    // The only member has left its original behind, and may add others later.
+    let id = next.safeguards.owner.and_then(Owner::id);
+    next.safeguards.owner = Some(store.owner(id));
     Ok(())
 }

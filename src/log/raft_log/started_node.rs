@@ -44,7 +44,8 @@ impl RaftLog {
     }
 
     /// Takes over a caller's statements, and stores them without a sync if they change a record. A
-    /// group without records gets them with its first write, so a declaration does not create it.
+    /// group without records gets those of a start with its first write, because each start repeats
+    /// them.
     pub(crate) fn declare(&self, declarations: Vec<Declaration>) -> Result<()> {
         self.commits.check_thread()?;
         self.check_writable()?;
@@ -57,7 +58,8 @@ impl RaftLog {
 
             let has_same_records =
                 next.safeguards == state.safeguards && next.hard_state == state.hard_state;
-            let needs_write = state.creation_id.is_some() && !has_same_records;
+            let has_records = state.creation_id.is_some() || next.safeguards.requires_imports;
+            let needs_write = has_records && !has_same_records;
             if !needs_write {
                 *state = next;
             }

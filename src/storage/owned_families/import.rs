@@ -62,6 +62,8 @@ impl OwnedFamilies {
     /// The imported rows count as the state at the stored snapshot, unless that is missing or has
     /// no data. The next start therefore applies the later entries again. If the export is of
     /// another index, record that index with [`set_applied`](RaftMachineStorage::set_applied).
+    /// A running node that continues does the same, unless `require_imports` makes the store refuse
+    /// it. So import the stored snapshot before `start_node`, and not afterwards.
     ///
     /// If the disk has little space compared with the group's stored snapshot, the call first frees
     /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.

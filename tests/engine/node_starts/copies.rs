@@ -1,6 +1,7 @@
 //! A copy of a store does not vote, also if its node bypasses `start_node`. The tests of the crate
 //! `raft-rocks-openraft` have a table of the starts on copies, for all drivers.
 
+use std::fs;
 use std::path::Path;
 
 use raft::eraftpb::MessageType;
@@ -108,6 +109,22 @@ fn only_member_votes_on_its_restored_backup_without_a_start() {
     drain(&mut node, |_, _| {});
 
     assert_eq!(restored.hard_state().vote, 1);
+    assert_eq!(restored.provenance(), Provenance::Original);
+}
+
+/// The operator has created the file while the store was open.
+#[test]
+fn confirmation_by_a_call_leaves_no_file_that_confirms_a_further_copy() {
+    let dir = scratch().unwrap();
+    let original = store_of_node_1(&dir.path().join("original"), ([1, 2], []));
+    let copy = copy_of(&original, dir.path());
+    fs::write(dir.path().join("copy/move-confirmed"), "").unwrap();
+    copy.store().confirm_move().unwrap();
+
+    let further = dir.path().join("further");
+    copy_live(copy.store(), &dir.path().join("copy"), &further);
+
+    assert_vote_refused(&open(&further), Provenance::Copy);
 }
 
 /// Group 7 is new in the restored store, which then moves.

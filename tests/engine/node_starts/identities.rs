@@ -307,3 +307,17 @@ fn first_start_of_10_000_groups_takes_no_sync_and_the_second_no_write() {
         assert_eq!((stats.writes, stats.syncs), (expected_writes, 0));
     }
 }
+
+#[test]
+fn driver_with_a_mistyped_id_or_another_library_leaves_the_owner() {
+    let dir = scratch().unwrap();
+    let storage = store_of_node_1(dir.path(), ([1, 2], []));
+
+    let admit = |node| storage.admit(node)?.record();
+    admit(StartingNode::Id(9)).unwrap();
+    let refused = admit(StartingNode::OtherLibrary);
+
+    assert_refused(refused, ErrorKind::InvalidInput, "node 1 of raft-rs");
+    assert_id_refused(2, &storage, "belongs to node 1");
+    start_as(1, &storage).unwrap();
+}

@@ -154,6 +154,35 @@ fn interrupted_import_is_refused_until_it_is_repeated() {
     }
 }
 
+/// The rows travel separately from their snapshot, or the group has none.
+#[test]
+fn interrupted_import_is_refused_without_the_data_of_a_snapshot() {
+    let export = export(&[4 << 20, 5 << 20]);
+    for has_snapshot in [false, true] {
+        let dir = scratch().unwrap();
+        let import = |bytes: &[u8]| open(dir.path()).claim_families(&["rows"])?.import(bytes);
+        if has_snapshot {
+            receive_and_reopen(open(dir.path()), dir.path(), b"");
+        }
+
+        import(&export[..8 << 20]).unwrap_err();
+        assert_rows_refused(&open(dir.path()), ADVICE);
+
+        import(&export).unwrap();
+        start(&open(dir.path()), &raft_config(1), Store).unwrap();
+    }
+}
+
+#[test]
+fn declaration_of_an_empty_group_lasts_through_a_restart() {
+    let dir = scratch().unwrap();
+    drop(with_exports(dir.path()));
+
+    let storage = receive_and_reopen(open(dir.path()), dir.path(), &export(&[10]));
+
+    assert_rows_refused(&storage, ADVICE);
+}
+
 /// Regression: a value that began like an export stopped each node that received it.
 #[test]
 fn snapshot_of_a_group_without_the_declaration_may_have_any_bytes() {
@@ -262,11 +291,32 @@ fn running_node_with_exports_cannot_go_on_after_an_import_behind_its_index() {
     let dir = scratch().unwrap();
     let storage = imported_behind_entry_51(dir.path(), true);
 
-    assert_refused(
-        storage.set_applied(52),
-        ErrorKind::InvalidInput,
-        "call start_node",
-    );
+    for index in [51, 52] {
+        let recorded = storage.set_applied(index);
+        assert_refused(recorded, ErrorKind::InvalidInput, "call start_node");
+    }
+}
+
+#[test]
+fn stopped_group_with_exports_records_the_index_of_another_export() {
+    let dir = scratch().unwrap();
+    drop(imported_behind_entry_51(dir.path(), true));
+
+    open(dir.path()).set_applied(51).unwrap();
+    let node = start(&open(dir.path()), &raft_config(1), Store).unwrap();
+
+    assert_eq!(node.raft.raft_log.applied, 51);
+}
+
+#[test]
+fn entries_that_an_import_has_undone_cannot_be_compacted() {
+    let dir = scratch().unwrap();
+    let storage = imported_behind_entry_51(dir.path(), false);
+    storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+
+    let compacted = storage.compact(52);
+
+    assert_refused(compacted, ErrorKind::InvalidInput, "call start_node");
 }
 
 /// The group has the rows of its empty export already, next to those of another family.

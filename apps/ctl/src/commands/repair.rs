@@ -219,7 +219,8 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
         ),
         Outcome::Done(undo) => eprintln!(
             "The undo copy is {}. You can undo the repair only until the node starts again: replace \
-             the store with the copy, and rename its file `unrestored-backup` to `move-confirmed`.",
+             the store with the copy, and rename its file `unrestored-backup` to `move-confirmed`. \
+             If the store was an unconfirmed copy itself, delete that file instead.",
             undo.display()
         ),
     }
