@@ -14,6 +14,8 @@ use crate::error::{Error, Result};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const BLOCK_START: &str = "-----BEGIN ";
+const BLOCK_END: &str = "-----END ";
+const CERTIFICATE_LABEL: &str = "CERTIFICATE-----";
 
 /// The bytes of the shortest key. Each encoding makes it longer.
 const KEY_LEN_MIN: usize = 32;
@@ -65,18 +67,16 @@ fn existing_part(path: &Path) -> &Path {
         .unwrap_or(Path::new(""))
 }
 
-/// Returns the first certificate of a text, and the further ones.
+/// Returns the first certificate of a text, and all further ones.
 pub(crate) fn certificates(
     role: Role,
     text: &str,
 ) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>)> {
-    // The parser would skip a block behind this mark, and return only the later ones.
-    let hides_block = text
-        .strip_prefix(BYTE_ORDER_MARK)
-        .is_some_and(|rest| rest.starts_with(BLOCK_START));
+    // The parser skips each block that it does not recognise, so count their first and last lines.
+    let boundaries = text.matches(CERTIFICATE_LABEL).count();
 
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
-        Ok(mut all) if !all.is_empty() && !hides_block => Ok((all.remove(0), all)),
+        Ok(mut all) if !all.is_empty() && 2 * all.len() == boundaries => Ok((all.remove(0), all)),
         _ => Err(malformed(role, text)),
     }
 }
@@ -88,22 +88,31 @@ pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>> {
 
 /// Returns the error for a text that the parser has refused, with the most likely cause.
 fn malformed(role: Role, text: &str) -> Error {
-    let start_line = text.lines().find(|line| line.contains(BLOCK_START));
+    // In a bundle, the first block may be intact.
+    let mut start_lines = text.lines().filter(|line| line.contains(BLOCK_START));
+    let misplaced_line = start_lines
+        .clone()
+        .find(|line| !line.starts_with(BLOCK_START));
+    let start_line = misplaced_line.or_else(|| start_lines.next());
+
     let label = match role {
-        Role::Authority | Role::Certificate => "CERTIFICATE-----",
+        Role::Authority | Role::Certificate => CERTIFICATE_LABEL,
         Role::Key => "PRIVATE KEY-----",
     };
 
     let cause = match start_line {
         None => "it has no line that begins with BEGIN between dashes; give a file in PEM",
         Some(line) if line.starts_with(BYTE_ORDER_MARK) => {
-            "it begins with a byte order mark; save it as UTF-8 without one"
+            "a block begins with a byte order mark; save its file as UTF-8 without one"
         }
-        Some(line) if line.contains("-----END ") => {
+        Some(line) if line.starts_with(BLOCK_END) => {
+            "a block begins in the last line of the previous one; put a line break between them"
+        }
+        Some(line) if line.contains(BLOCK_END) => {
             "its line breaks have become spaces or \\n; restore them"
         }
         Some(line) if !line.starts_with(BLOCK_START) => {
-            "its block is indented or quoted; let each line begin in the first column"
+            "a block is indented or quoted; let each line begin in the first column"
         }
         _ if !text.contains(label) => "it has another kind of block; check the order of the files",
         _ if text.contains("ENCRYPTED PRIVATE KEY-----")
@@ -111,7 +120,7 @@ fn malformed(role: Role, text: &str) -> Error {
         {
             "it is encrypted; decrypt it with `openssl pkey`"
         }
-        _ => "its block is truncated, malformed or of an unknown kind; give an intact file in PEM",
+        _ => "a block is truncated, malformed or of an unknown kind; give an intact file in PEM",
     };
     Error::invalid(format!("cannot use {role}: {cause}"))
 }

@@ -445,17 +445,44 @@ fn key_in_place_of_its_path_is_not_quoted_but_a_missing_path_is() {
     }
 }
 
-/// The parser would skip the first authority of the bundle without an error.
+/// Regression: the parser skipped such a block, so its authority was silently not trusted.
 #[test]
-fn byte_order_mark_before_a_bundle_is_refused_and_windows_line_ends_are_not() {
+fn bundle_with_a_block_that_the_parser_would_skip_is_refused() {
     let authorities = [(); 2].map(|()| Authority::new("blue").unwrap());
-    let roots = bundle(&[&authorities[0], &authorities[1]]);
+    let [old, new] = [0, 1].map(|number| authorities[number].pem().certificate.as_str());
     let pem = authorities[0].issue(Party::Client).unwrap();
+    let (_, new_without_start) = new.split_once('\n').unwrap();
 
-    let marked = Tls::from_pem(&format!("\u{feff}{roots}"), &pem.certificate, &pem.key);
-    assert_fails(marked, ErrorKind::InvalidInput, "byte order mark");
+    for (text, cause) in [
+        (format!("\u{feff}{old}{new}"), "byte order mark"),
+        (format!("{old}\u{feff}{new}"), "byte order mark"),
+        (format!("{}{new}", old.trim_end()), "put a line break"),
+        (format!("{old}  {new}"), "indented"),
+        (format!("{old}{new_without_start}"), "truncated"),
+        (
+            format!("{old}{}", new.replace("CERTIFICATE", "TRUSTED CERTIFICATE")),
+            "unknown kind",
+        ),
+    ] {
+        let as_roots = Tls::from_pem(&text, &pem.certificate, &pem.key);
+        assert_fails(as_roots, ErrorKind::InvalidInput, cause);
 
-    let [roots, certificate, key] =
-        [roots, pem.certificate, pem.key].map(|text| text.replace('\n', "\r\n"));
-    Tls::from_pem(&roots, &certificate, &key).unwrap();
+        let as_chain = Tls::from_pem(old, &format!("{}{text}", pem.certificate), &pem.key);
+        assert_fails(as_chain, ErrorKind::InvalidInput, cause);
+    }
+}
+
+#[test]
+fn bundle_may_have_windows_line_ends_comments_and_a_key() {
+    let authorities = [(); 2].map(|()| Authority::new("blue").unwrap());
+    let [old, new] = [0, 1].map(|number| authorities[number].pem().certificate.as_str());
+    let Pem { certificate, key } = authorities[1].issue(Party::Client).unwrap();
+    let roots = format!(
+        "# The old CERTIFICATE\n{old}\nsubject=new\n{}",
+        new.trim_end()
+    );
+
+    let [roots, with_key] = [roots, certificate + &key].map(|text| text.replace('\n', "\r\n"));
+
+    Tls::from_pem(&roots, &with_key, &with_key).unwrap();
 }
