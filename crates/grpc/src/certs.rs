@@ -5,7 +5,7 @@ use std::fmt;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -68,7 +68,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
 
-        let key = KeyPair::generate().map_err(failure)?;
+        let key = generate_key()?;
         let pem = Pem {
             certificate: params.self_signed(&key).map_err(failure)?.pem(),
             key: key.serialize_pem(),
@@ -168,7 +168,7 @@ impl Authority {
 
     /// Generates a key, and a certificate for it. The first of `names` is also the common name.
     fn sign(&self, names: Vec<String>, usages: Vec<ExtendedKeyUsagePurpose>) -> Result<Pem> {
-        let key = KeyPair::generate().map_err(failure)?;
+        let key = generate_key()?;
         let mut params = CertificateParams::new(names.clone()).map_err(failure)?;
         if let Some(name) = names.into_iter().next() {
             params.distinguished_name.push(DnType::CommonName, name);
@@ -184,6 +184,12 @@ impl Authority {
             key: key.serialize_pem(),
         })
     }
+}
+
+/// Generates a key for P-256. The default of rcgen is P-384, which doubles the CPU time of a
+/// handshake.
+fn generate_key() -> Result<KeyPair> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failure)
 }
 
 /// Returns whether a certificate in DER has the public half of `key`.
@@ -216,6 +222,20 @@ fn check_name(cluster: &str) -> Result<()> {
 mod tests {
     use super::*;
     use x509_parser::oid_registry;
+
+    #[test]
+    fn all_keys_are_for_p_256() {
+        let authority = Authority::new("blue").unwrap();
+        let host = authority
+            .issue_to_host(vec!["10.0.0.1".to_owned()])
+            .unwrap();
+        let node = authority.issue(Party::Node(1)).unwrap();
+
+        for pem in [authority.pem(), &host, &node] {
+            let key = KeyPair::from_pem(&pem.key).unwrap();
+            assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
+    }
 
     /// Regression: Python 3.13 and later refused the certificates.
     #[test]
