@@ -13,8 +13,9 @@ pub(crate) fn copy_io_error(error: &io::Error) -> io::Error {
     }
 }
 
-/// Returns whether the disk, or the quota of a user or directory, is full.
-pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
+/// Returns whether the disk, or the quota of a user or directory, is full. The store and the crates
+/// on top of it treat both alike.
+pub fn is_out_of_space(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }

@@ -374,12 +374,18 @@ fn write_file(reader: Connection, path: &Path, out: &mut dyn Write) -> MachineRe
     Ok(())
 }
 
-/// Gives a full disk the kind of error after which the node postpones a snapshot, and continues.
+/// Gives a lack of space the kind of error after which the node postpones a snapshot, and continues.
+///
+/// SQLite reports a full quota only as a failed write. Any such failure here is of the disposable
+/// copy, so it is safe to try again.
 fn mark_full_disk(error: Failure) -> Failure {
     let code = error
         .downcast_ref()
-        .and_then(rusqlite::Error::sqlite_error_code);
-    if code == Some(ErrorCode::DiskFull) {
+        .and_then(rusqlite::Error::sqlite_error)
+        .map(|sqlite| sqlite.extended_code);
+    if let Some(rusqlite::ffi::SQLITE_FULL | rusqlite::ffi::SQLITE_IOERR_WRITE) =
+        code.map(i32::from)
+    {
         return io::Error::new(io::ErrorKind::StorageFull, error).into();
     }
     error

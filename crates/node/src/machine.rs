@@ -94,7 +94,8 @@ pub trait StateMachine {
 
     /// Writes the whole state to `out`, which is buffered. Return the errors of `out`: after that
     /// of a full disk, the node continues and asks again later. So it does after any other
-    /// [`io::Error`] of the kind `StorageFull`, such as that of a temporary file.
+    /// [`io::Error`] of a [full disk or quota](raft_rocks::is_out_of_space), such as that of a
+    /// temporary file.
     fn snapshot(&self, out: &mut dyn Write, context: &Context<'_>) -> MachineResult<()>;
 
     /// Returns a function that writes the current state as [`snapshot`](Self::snapshot) would, even
@@ -304,7 +305,7 @@ fn into_snapshot_result(result: MachineResult<()>, index: u64) -> Result<()> {
         return Ok(());
     };
     match cause.downcast::<io::Error>() {
-        Ok(error) if error.kind() == io::ErrorKind::StorageFull => Err(Error::io(OP, *error)),
+        Ok(error) if raft_rocks::is_out_of_space(&error) => Err(Error::io(OP, *error)),
         Ok(error) => into_node_result(Err(error), OP, index),
         Err(cause) => into_node_result(Err(cause), OP, index),
     }

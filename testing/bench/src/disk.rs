@@ -191,7 +191,7 @@ pub fn touch_memory(ram_dir: &Path, bytes: u64) -> Result<()> {
     while written < bytes {
         match file.write_all(&zeros) {
             Ok(()) => written += zeros.len() as u64,
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => break,
+            Err(error) if raft_rocks::is_out_of_space(&error) => break,
             Err(error) => return Err(error).context("writing to the RAM disk"),
         }
     }

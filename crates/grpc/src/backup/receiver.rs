@@ -75,9 +75,10 @@ impl Receiver {
 /// Writes the files below `dir`. Succeeds only at the part `End`.
 fn write_files(dir: &Path, mut parts: mpsc::Receiver<Kind>) -> Result<()> {
     let cannot_write = |error: io::Error| {
-        let kind = match error.kind() {
-            io::ErrorKind::StorageFull => ErrorKind::StorageFull,
-            _ => ErrorKind::Failed,
+        let kind = if raft_rocks::is_out_of_space(&error) {
+            ErrorKind::StorageFull
+        } else {
+            ErrorKind::Failed
         };
         Error::new(kind, format!("cannot write to {}: {error}", dir.display()))
     };

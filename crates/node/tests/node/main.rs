@@ -39,6 +39,7 @@ mod metrics;
 mod overload;
 mod pauses;
 mod proposals;
+mod quotas;
 mod random;
 mod ranges;
 mod reads;

@@ -167,3 +167,26 @@ fn node_postpones_a_snapshot_whose_copy_does_not_fit() {
     });
     assert!(has_snapshot);
 }
+
+/// The quota has space for the database, but not for its copy.
+#[cfg(target_os = "linux")]
+#[test]
+fn snapshot_beyond_a_quota_fails_as_on_a_full_disk() {
+    use raft_rocks_testkit::disk::Disk;
+
+    let disk = match Disk::with_quota(48 * MIB) {
+        Ok(disk) => disk,
+        Err(error) => return raft_rocks_testkit::environment::skip("a quota needs root", error),
+    };
+    let mut tester = with_user(&disk.store());
+    add_mebibytes(&mut tester, 12);
+    let filled_bytes = disk.fill();
+    disk.make_room(filled_bytes.saturating_sub(4 * MIB));
+
+    let error = tester.snapshot().unwrap_err();
+    assert_eq!(
+        error.kind(),
+        raft_rocks_node::ErrorKind::StorageFull,
+        "{error}"
+    );
+}
