@@ -1,11 +1,15 @@
 //! The flags, and the runtime's options that follow from them.
 
+mod variables;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum, value_parser};
 use raft_rocks::{FsyncPolicy, ScrubPolicy, StoreOptions};
 use raft_rocks_grpc::{Options, Tls};
@@ -36,7 +40,7 @@ pub struct Config {
     pub number: Option<u64>,
 
     /// Data directory
-    #[arg(long, default_value = "data")]
+    #[arg(long, default_value = "data", value_parser = PathBufValueParser::new().try_map(directory))]
     pub dir: PathBuf,
 
     /// Address for Redis clients
@@ -149,7 +153,7 @@ pub struct Config {
     keep_mib: u32,
 
     /// Directory on another device for the write-ahead logs [default: in --dir]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = PathBufValueParser::new().try_map(directory))]
     wal_dir: Option<PathBuf>,
 
     /// Mebibytes set aside for a start on a full disk; 0 frees them [default: the store's]
@@ -192,15 +196,26 @@ pub enum Redirect {
 impl Config {
     /// Reads the flags and their variables. Exits after a mistake, and after the help.
     pub fn from_process() -> Self {
-        let command = Config::command().mut_args(|flag| {
-            let variable = format!("RAFT_ROCKS_{}", flag.get_id().as_str().to_uppercase());
+        let mut known = Vec::new();
+        let mut command = Config::command().mut_args(|flag| {
+            let variable = variables::name_of(flag.get_id().as_str());
+            known.push(variable.clone());
             flag.env(variable).hide_env(true)
         });
 
-        command
-            .try_get_matches()
+        let config = command
+            .try_get_matches_from_mut(std::env::args_os())
             .and_then(|matches| Config::from_arg_matches(&matches))
-            .unwrap_or_else(|error| printable_usage_error(error).exit())
+            .unwrap_or_else(|error| printable_usage_error(error).exit());
+
+        if let Some(name) = variables::find_unknown(std::env::vars_os(), &known) {
+            let text = format!(
+                "the variable {name:?} is no option; correct its name, or unset it; for instance, \
+                 that of --dir is RAFT_ROCKS_DIR"
+            );
+            command.error(ErrorKind::UnknownArgument, text).exit();
+        }
+        config
     }
 
     /// Refuses addresses that would expose the node without the operator's consent, and addresses
@@ -318,6 +333,23 @@ impl Config {
             bytes_per_second => ScrubPolicy::Continuous { bytes_per_second },
         };
         store
+    }
+}
+
+/// Refuses a path with remains of the file or the shell that it came from. The server would create
+/// that directory next to the intended one, and start empty.
+fn directory(path: PathBuf) -> Result<PathBuf, &'static str> {
+    let text = path.to_string_lossy();
+    let is_invisible = |letter: char| letter.is_control() || letter == '\u{feff}';
+
+    if text.contains(is_invisible) {
+        Err("it has an invisible character; if it is from a file, save that with Unix line ends")
+    } else if text.trim() != text {
+        Err("it begins or ends with a space; remove that")
+    } else if text.starts_with(['"', '\'', '~']) {
+        Err("it begins with a quote or a tilde, which no shell has removed; give the plain path")
+    } else {
+        Ok(path)
     }
 }
 

@@ -20,8 +20,17 @@ const FREE_PORTS: &str = "--listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --http-
 
 /// Runs the program in `dir` until it exits, and returns its exit code and its output.
 fn run_in(dir: &Path, flags: &str) -> (Option<i32>, String) {
+    run_with_variables(dir, flags, &[])
+}
+
+fn run_with_variables(
+    dir: &Path,
+    flags: &str,
+    variables: &[(&str, &str)],
+) -> (Option<i32>, String) {
     let mut command = command(PROGRAM);
     command.current_dir(dir).args(flags.split(' '));
+    command.envs(variables.iter().copied());
 
     let logs = TempDir::new().unwrap();
     let process = Program::start_alone(&mut command, logs.path().join("log")).unwrap();
@@ -83,6 +92,57 @@ fn invalid_flags_exit_with_2_and_create_nothing() {
 
     expect_file!["golden/usage_errors.txt"].assert_eq(&errors);
     assert!(files_in(dir.path()).is_empty());
+}
+
+/// Flags with which a start fails, but only after its options have been accepted.
+const MISSING_CERTIFICATES: &str = "--tls-ca a --tls-cert b --tls-key c";
+
+/// Regression: the server created an empty cluster, in which acknowledged keys were missing.
+#[test]
+fn mangled_directory_and_unknown_variable_exit_with_2_and_create_nothing() {
+    let dir = TempDir::new().unwrap();
+
+    for (name, value, cause) in [
+        ("RAFT_ROCKS_DIR", "store\r", "line ends"),
+        ("RAFT_ROCKS_WAL_DIR", "wal\r", "line ends"),
+        ("RAFT_ROCKS_DIR", "store ", "space"),
+        ("RAFT_ROCKS_DIR", "\"store\"", "quote"),
+        ("RAFT_ROCKS_DIR", "~/store", "tilde"),
+        ("RAFT_ROCKS_DATA_DIR", "store", "RAFT_ROCKS_DATA_DIR"),
+        ("raft_rocks_dir", "store", "raft_rocks_dir"),
+        ("\u{feff}RAFT_ROCKS_DIR", "store", "\\u{feff}RAFT_ROCKS_DIR"),
+        ("RAFT_ROCKS_PORT", "7481", "RAFT_ROCKS_PORT"),
+    ] {
+        let (code, output) = run_with_variables(dir.path(), MISSING_CERTIFICATES, &[(name, value)]);
+        assert!(
+            code == Some(2) && output.contains(cause),
+            "{name}: {output}"
+        );
+    }
+
+    assert!(files_in(dir.path()).is_empty());
+}
+
+#[test]
+fn variables_of_the_tool_and_of_kubernetes_are_harmless() {
+    let dir = TempDir::new().unwrap();
+    let variables = [
+        ("RAFT_ROCKS_DIR", "my störe"),
+        ("RAFT_ROCKS_NODE", "127.0.0.1:7482"),
+        ("RAFT_ROCKS_SERVICE_HOST", "127.0.0.1"),
+        ("RAFT_ROCKS_SERVICE_PORT", "7481"),
+        ("RAFT_ROCKS_PORT", "tcp://127.0.0.1:7481"),
+        ("RAFT_ROCKS_PORT_7481_TCP", "tcp://127.0.0.1:7481"),
+        ("RAFT_ROCKS_CLIENTS_SERVICE_PORT_REDIS", "7481"),
+        ("RAFT_ROCKS_CLIENTS_PORT", "tcp://127.0.0.1:7481"),
+        ("RAFT_ROCKS_CLIENTS_PORT_7481_TCP_PORT", "7481"),
+        ("MY_RAFT_ROCKS_VERSION", "1"),
+    ];
+
+    let flags = format!("{FREE_PORTS} {MISSING_CERTIFICATES}");
+    let (code, output) = run_with_variables(dir.path(), &flags, &variables);
+
+    assert!(code == Some(1) && output.contains("--tls-ca"), "{output}");
 }
 
 #[test]
