@@ -50,6 +50,15 @@ pub struct States {
     pub uncommit: Stored<UncommitIndex>,
     /// [`RecordFault::Missing`] is no fault here: a group can be without a snapshot.
     pub snapshot: Stored<SnapshotRecord>,
+    /// Whether openraft runs the group. It keeps its vote and its members in records of its own.
+    pub is_of_openraft: bool,
+}
+
+/// Returns whether a group has one of the records of raft-rocks-openraft, even an unreadable one.
+pub fn is_of_openraft(view: &View, group: u64) -> bool {
+    let names = ["openraft/vote", "openraft/purged", "openraft/copying"];
+    let keys = names.map(|name| keys::metadata(group, name.as_bytes()));
+    keys.iter().any(|key| matches!(view.get(key), Ok(Some(_))))
 }
 
 impl States {
@@ -62,6 +71,7 @@ impl States {
             conf_state: read_record(view, group)?,
             uncommit: read_record(view, group)?,
             snapshot: read_record(view, group)?,
+            is_of_openraft: is_of_openraft(view, group),
         })
     }
 

@@ -153,3 +153,21 @@ fn doctor_names_the_confirmation_of_a_copy_until_its_file_exists() {
     assert!(!file.exists());
     assert_silent(&copy);
 }
+
+/// Regression: the tool showed the term 0 and the vote 0 of a node that had voted.
+#[test]
+fn inspection_shows_no_vote_and_no_members_of_openraft() {
+    for fixture in ["openraft-0.9", "openraft-0.10"] {
+        let [closed, _killed] = of_release("format-8", fixture);
+        let copy = closed.unpack();
+
+        let document = on(&copy.path().join("log"), &["inspect", "--json"]).json();
+
+        let group = &document["groups"][0];
+        for field in ["term", "vote", "voters", "applied"] {
+            assert!(group[field].is_null(), "{field}: {group}");
+        }
+        assert_eq!(group["last_index"], 15);
+        assert!(group["note"].as_str().unwrap().contains("openraft"));
+    }
+}

@@ -5,9 +5,7 @@ use raft_rocks::tools::{DataPlace, View};
 use raft_rocks_node::tools as node_records;
 
 use crate::exit::Exit;
-
-/// The metadata record of a log that openraft has purged.
-const OPENRAFT_PURGED: &[u8] = b"openraft/purged";
+use crate::scan::is_of_openraft;
 
 /// Returns the groups whose data a backup or a restored store lacks.
 pub fn groups(view: &View) -> Result<Vec<u64>> {
@@ -18,8 +16,7 @@ pub fn groups(view: &View) -> Result<Vec<u64>> {
             return Some(DataPlace::External);
         }
 
-        view.metadata(group, OPENRAFT_PURGED).ok()??;
-        Some(DataPlace::OtherLibrary)
+        is_of_openraft(view, group).then_some(DataPlace::OtherLibrary)
     };
     Ok(view.incomplete_groups(unrecorded_place)?)
 }

@@ -15,6 +15,9 @@ use crate::exit::Exit;
 use crate::output::{self, hex};
 use crate::scan::States;
 
+const OPENRAFT_NOTE: &str = "openraft runs this group, so only its application can read the vote and \
+    the members; each index and term is one higher than that of openraft";
+
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     let reader = StoreReader::open(common, &store.dir)?;
     let mut groups = Vec::new();
@@ -72,10 +75,13 @@ fn store_json(view: &View, dir: &Path) -> Value {
 pub fn states_json(states: &States) -> Value {
     let first = states.first.as_ref().ok();
     let last = states.last.as_ref().ok();
-    let hard_state = states.hard_state.as_ref().ok();
-    let applied = states.conf_state.as_ref().ok();
-    let conf_state = applied.map(|applied| &applied.conf_state);
     let snapshot = states.snapshot.as_ref().ok();
+
+    // These two records of an openraft group have zeros, or the index of the last purge.
+    let is_of_raft_rs = !states.is_of_openraft;
+    let hard_state = states.hard_state.as_ref().ok().filter(|_| is_of_raft_rs);
+    let applied = states.conf_state.as_ref().ok().filter(|_| is_of_raft_rs);
+    let conf_state = applied.map(|applied| &applied.conf_state);
 
     let faults = states.faults().into_iter();
     let faults = faults.map(|(meta, fault)| {
@@ -83,7 +89,7 @@ pub fn states_json(states: &States) -> Value {
         format!("{key}: {fault}")
     });
 
-    json!({
+    let mut document = json!({
         "group": states.group,
         "first_index": first.map(|first| first.first_index),
         "truncated_term": first.map(|first| first.truncated_term),
@@ -105,7 +111,14 @@ pub fn states_json(states: &States) -> Value {
             "bytes": snapshot.file.as_ref().map_or(snapshot.data.len() as u64, |file| file.data_bytes),
         })),
         "problems": faults.collect::<Vec<_>>(),
-    })
+    });
+
+    if states.is_of_openraft
+        && let Value::Object(fields) = &mut document
+    {
+        fields.insert("note".to_owned(), OPENRAFT_NOTE.into());
+    }
+    document
 }
 
 /// Returns the total size of the files whose names end with `suffix`.

@@ -198,6 +198,29 @@ fn import_turns_each_region_into_a_group() {
 }
 
 #[test]
+fn file_of_states_is_read_with_a_byte_order_mark_or_its_encoding_is_named() {
+    let line = json!({"region": 3, "truncated_index": 0, "truncated_term": 0});
+    let marked = format!("\u{feff}{line}\r\n");
+    let utf_16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+
+    for bytes in [marked.into_bytes(), utf_16] {
+        let places = Places::new();
+        let expected = random_entries(1..11);
+        put_region(&engine(&places.source), 3, &expected, 10);
+        let options = format!("{KEYS} {}", states(&places, &[]));
+        let file = places.store.with_file_name("states.json");
+
+        fs::write(&file, b"{\"r\xe9gion\": 3}").unwrap();
+        let refusal = places.refusal(LAYOUT, &options);
+        assert!(refusal.contains("not valid UTF-8"), "{refusal}");
+
+        fs::write(&file, bytes).unwrap();
+        places.imported(LAYOUT, &options);
+        assert_imported(&places.store, 3, &expected);
+    }
+}
+
+#[test]
 fn import_requires_states_that_raft_engine_lacks() {
     let places = Places::new();
     let entries = random_entries(1..101);

@@ -157,11 +157,18 @@ impl StateArgs {
             "each region has its own applied index; give it in the file instead of --applied"
         );
 
-        let text = fs::read(file)?;
+        let bytes = fs::read(file)?;
+        let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+        ensure!(
+            !is_malformed,
+            "it is not valid {}; save it as UTF-8",
+            encoding.name()
+        );
+
         let mut regions = Vec::new();
         let mut listed = BTreeSet::new();
         let mut groups = BTreeSet::new();
-        for region in serde_json::Deserializer::from_slice(&text).into_iter() {
+        for region in serde_json::Deserializer::from_str(&text).into_iter() {
             let region: Region = region?;
             let id = region.region.context("a line lacks the field \"region\"")?;
             ensure!(listed.insert(id), "region {id} has two lines");
