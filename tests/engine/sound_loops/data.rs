@@ -5,11 +5,8 @@ use std::io::Read;
 use fastrand::Rng;
 use raft_rocks::{Batch, OwnedFamilies, RaftMachineStorage, Row, StateIndex};
 
-use super::style::Place;
+use super::style::{FAMILY, Place};
 use super::values::Command;
-
-/// The column family of the rows. The state is the concatenation of their values.
-pub const FAMILY: &str = "state";
 
 /// A state outside the store, with the index of its last entry.
 #[derive(Clone, Default)]

@@ -13,10 +13,10 @@ use raft_rocks::{CatchUps, RaftMachineStorage, SnapshotRequest};
 use raft_rocks::{apply_conf_change, decode_conf_change, raft_config};
 use raft_rocks_testkit::{scratch, small_files};
 
-use super::data::{Data, FAMILY};
+use super::data::Data;
 use super::disk::Disk;
 use super::history::History;
-use super::style::{Place, Protocol, Style};
+use super::style::{FAMILY, Place, Protocol, Style};
 use super::values::Command;
 use crate::common::{copy_live, with_snapshot_files};
 

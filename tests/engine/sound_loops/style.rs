@@ -2,6 +2,9 @@
 
 use fastrand::Rng;
 
+/// The column family of the rows. The state is the concatenation of their values.
+pub const FAMILY: &str = "state";
+
 /// The place of the data, which also determines the form of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {

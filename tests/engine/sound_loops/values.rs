@@ -6,7 +6,7 @@ use fastrand::Rng;
 use raft_rocks::{RaftMachineStorage, SnapshotReference};
 use raft_rocks_testkit::{scratch, small_files};
 
-use super::data::FAMILY;
+use super::style::FAMILY;
 
 const REPLACE: u8 = b'=';
 const EXTEND: u8 = b'+';
