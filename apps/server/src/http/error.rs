@@ -79,8 +79,10 @@ pub async fn complete_redirect(request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let mut response = next.run(request).await;
 
+    // A path may have raw UTF-8, which a header accepts only as bytes.
     if let Some(LeaderAddress(address)) = response.extensions_mut().remove()
-        && let Ok(location) = HeaderValue::try_from(format!("http://{address}{}", uri.path()))
+        && let url = format!("http://{address}{}", uri.path())
+        && let Ok(location) = HeaderValue::from_bytes(url.as_bytes())
     {
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         response.headers_mut().insert(LOCATION, location);

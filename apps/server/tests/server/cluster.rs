@@ -177,9 +177,11 @@ fn follower_with_redirect_try_names_leader() {
     );
     assert_reply(leader, "GET k\r\nSET k v", "$-1\r\n+OK\r\n");
 
-    let response = http(follower, "PUT /kv/a%20b", "v");
-    let location = format!("location: http://{}/kv/a%20b\r\n", leader.http);
-    assert!(response.status == 307 && response.headers.contains(&location));
+    for path in ["/kv/a%20b", "/kv/größe"] {
+        let response = http(follower, &format!("PUT {path}"), "v");
+        let location = format!("location: http://{}{path}\r\n", leader.http);
+        assert!(response.status == 307 && response.headers.contains(&location));
+    }
 
     leader.process.signal(Signal::SIGKILL).unwrap();
     until_reply(follower, "SET k v", "-ERR leader not known\r\n");
