@@ -10,7 +10,7 @@ const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-check-cfg=cfg(rocksdb_10, rust_rocksdb)");
+    println!("cargo::rustc-check-cfg=cfg(rust_rocksdb)");
 
     if cfg!(feature = "docs") {
         println!("cargo::rerun-if-changed=docs");
@@ -32,9 +32,6 @@ fn main() {
     println!("cargo::rustc-env=RAFT_ROCKS_ROCKSDB_VERSION={major}.{minor}.{patch}");
     if env::var_os(FORK).is_some() {
         println!("cargo::rustc-cfg=rust_rocksdb");
-    }
-    if major == 10 {
-        println!("cargo::rustc-cfg=rocksdb_10");
     }
 }
 

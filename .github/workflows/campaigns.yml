@@ -30,9 +30,6 @@ jobs:
           - make server-fuzz FUZZ_SECONDS=600
           - scripts/check-targets
           - scripts/newest-dependencies
-          - scripts/rocksdb-version 0.23.0
-          - scripts/rocksdb-version 0.24.0
-          - scripts/rocksdb-version 0.25.0
     steps:
       - uses: actions/checkout@v4
       # Restores the cache of ci.yml. One cache per campaign would evict it.

@@ -262,7 +262,7 @@ fn invalid_record(manifest: &Path, offset: usize) -> Error {
 ///
 /// An edit can reach the disk although its sync fails, so RocksDB intends to keep the files that
 /// the edit adds. However, it mistakes any later change of an option for a successful write of the
-/// MANIFEST (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8), and deletes the files.
+/// MANIFEST (`VersionSet::ProcessManifestWrites` of 11.8), and deletes the files.
 ///
 /// No data is lost in this case. RocksDB has not applied the edits, so the input files of the
 /// compaction, or the WALs of the flush, still exist, and an open can cut the edits off. If these

@@ -206,8 +206,7 @@ impl DatabaseView {
         // That needs a writable open: a read-only open of RocksDB 11.8 would dereference a null
         // pointer (`recovery_ctx` in `DBImpl::Recover`).
         let defaults = StoreOptions::default();
-        let scratch = copy_dir.parent().unwrap_or(copy_dir);
-        let writable = options::writable_options(&defaults, scratch, copy_dir)?;
+        let writable = options::writable_options(&defaults, copy_dir)?;
         let mut rocks_options = read_only::lenient(writable);
         rocks_options.set_track_and_verify_wals_in_manifest(false);
         let rocks = options::open_briefly(copy_dir, &rocks_options, &defaults, &self.families)?;

@@ -86,15 +86,6 @@ fn classified() -> impl Iterator<Item = (&'static str, Class)> {
         .flat_map(classes)
 }
 
-/// Returns whether the linked RocksDB has the first of these options. Only RocksDB 10 may lack one,
-/// so that a wrong or removed name cannot switch a test off.
-fn exists(options: &&&str) -> bool {
-    let name = first_name(options);
-    let is_known = name == "row_cache" || classified().any(|(known, _)| known == name);
-    assert!(is_known || cfg!(rocksdb_10), "RocksDB has no option {name}");
-    is_known
-}
-
 /// Returns the name of the first option in a text such as `table.name=value;other=value`.
 fn first_name(options: &str) -> &str {
     options
@@ -292,7 +283,7 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
 /// sync.
 #[test]
 fn unsafe_values_are_refused_even_if_accepted() {
-    for options in UNSAFE.iter().filter(exists) {
+    for options in UNSAFE {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_unsafe(&db, first_name(options));
@@ -397,7 +388,7 @@ fn suspended_compactions_are_accepted() {
 
 #[test]
 fn doubtful_values_are_refused_unless_accepted() {
-    for options in DOUBTFUL.iter().filter(exists) {
+    for options in DOUBTFUL {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_doubtful(&db, first_name(options));
@@ -412,10 +403,7 @@ fn options_are_checked_at_each_open() {
         "best_efforts_recovery=true",
         "min_tombstones_for_range_conversion=2",
         "row_cache",
-    ]
-    .iter()
-    .filter(exists)
-    {
+    ] {
         let dir = scratch().unwrap();
         let path = dir.path().join("db");
         let db = open_database(&path, "").unwrap();
@@ -499,7 +487,7 @@ fn other_families_are_refused_only_if_they_affect_the_store() {
 
     let conversion = "min_tombstones_for_range_conversion=2";
     let blobs = "enable_blob_direct_write=true;other.enable_blob_files=true";
-    for options in [conversion, blobs].iter().filter(exists) {
+    for options in [conversion, blobs] {
         assert_unsafe(&with(options), first_name(options));
     }
 }
@@ -512,7 +500,7 @@ fn memory_checks_are_refused_without_a_skip_list() {
         "paranoid_memory_checks",
         "memtable_verify_per_key_checksum_on_seek",
     ];
-    for check in checks.iter().filter(exists) {
+    for check in checks {
         // The prefix `other.` selects the other column families, and no prefix that of the log.
         for (family, memtable) in [
             ("other.", "vector"),
@@ -540,9 +528,8 @@ fn memory_checks_are_refused_without_a_skip_list() {
 }
 
 /// The caller can accept `optimize_manifest_for_recovery` alone, but not together with recycled
-/// WALs. RocksDB 10 lacks the option.
+/// WALs.
 #[test]
-#[cfg(not(rocksdb_10))]
 fn optimized_recovery_is_refused_with_recycled_wals() {
     let option = "optimize_manifest_for_recovery";
     let dir = scratch().unwrap();
@@ -557,7 +544,6 @@ fn optimized_recovery_is_refused_with_recycled_wals() {
 
 /// Shows with RocksDB alone why `preclude_last_level_data_seconds` is doubtful in every family.
 #[test]
-#[cfg(not(rocksdb_10))]
 fn tiered_storage_makes_rocksdb_lose_collected_blobs() {
     let unreadable_rows = |seconds: u32| {
         let dir = scratch().unwrap();

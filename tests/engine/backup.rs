@@ -216,8 +216,7 @@ fn backup_and_store_share_no_logs() {
 
     storage.store().backup(&backup).unwrap();
 
-    // With rocksdb 0.24 the backup flushes all families.
-    assert!(wal_files(&backup).len() > 1 || cfg!(rocksdb_10));
+    assert!(wal_files(&backup).len() > 1);
 
     // A file with a single link is a copy.
     for log in wal_files(&backup) {
@@ -255,7 +254,6 @@ fn backup_and_store_share_no_logs() {
 /// A store that never syncs is backed up, and the backup's WAL loses its last byte. The restore
 /// must refuse the backup, and name that WAL.
 #[test]
-#[cfg_attr(rocksdb_10, ignore = "the backup flushes, so its log is empty")]
 fn sync_marker_covers_the_whole_backup() {
     let live = tempfile::tempdir().unwrap();
     let backups = tempfile::tempdir().unwrap();

@@ -88,13 +88,8 @@ fn intact_log_opens_without_a_scan_if_its_files_have_checksums() {
 
         let lines = open_copy(dir.path(), group, VerifyOnOpen::default()).unwrap();
 
-        // The debug messages tell how many entries the open has scanned. With RocksDB 10 the files
-        // have no checksums, so it scans all 300.
-        let expected = if cfg!(rocksdb_10) {
-            ["has no checksum", "replayed", "and 300 entries"]
-        } else {
-            ["verified 3 SST files", "replayed", "and 0 entries"]
-        };
+        // The debug messages tell how many entries the open has scanned.
+        let expected = ["verified 3 SST files", "replayed", "and 0 entries"];
         assert!(expected.iter().all(|part| lines.contains(part)), "{lines}");
     }
 }

@@ -567,12 +567,7 @@ fn zeroed_flush_of_one_family_is_refused_in_a_new_manifest() {
     }
     assert_ne!(manifest_of(live.path()), first_manifest);
     copy_live(storage.store(), live.path(), killed.path());
-
-    // RocksDB 10 does not raise its limit for so large an initial state. It begins a new MANIFEST
-    // at each edit, and the last one lists no WAL.
-    if !cfg!(rocksdb_10) {
-        remove_listed_logs(killed.path());
-    }
+    remove_listed_logs(killed.path());
 
     let held = state(&storage, &options);
     assert!(zero_each_record(0, killed.path(), &options, &held) > 0);

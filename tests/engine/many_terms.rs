@@ -74,10 +74,6 @@ fn open_of_short_terms_costs_little_more_than_a_scan() {
 }
 
 #[test]
-#[cfg_attr(
-    rocksdb_10,
-    ignore = "these versions write no checksums of whole files"
-)]
 fn open_of_long_terms_scans_no_applied_entry() {
     let term_of = |index| 1 + index / 500;
     let dir = scratch().unwrap();

@@ -225,7 +225,6 @@ fn unreadable_file_is_no_corruption() {
 /// RocksDB 11.8.1 mishandles recycled WALs under `optimize_manifest_for_recovery`, and plans to
 /// enable that behaviour permanently. This test fails on an upgrade to such a version.
 #[test]
-#[cfg(not(rocksdb_10))]
 fn optimized_recovery_is_still_an_option_and_off() {
     let dir = raft_rocks_testkit::scratch().unwrap();
     let store = raft_rocks::RaftStore::create(&dir, raft_rocks_testkit::small_files()).unwrap();

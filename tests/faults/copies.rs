@@ -55,15 +55,7 @@ fn backup_and_restore_need_no_chmod() {
     }
 
     for backup in [&of_open, &of_closed] {
-        // The checkpoint of RocksDB 10 creates its files with the default mode, so only the
-        // directory around them keeps others out.
-        let is_checkpoint = cfg!(rocksdb_10) && backup == &of_open;
-        let guard = if is_checkpoint {
-            backup.clone()
-        } else {
-            backup.join(current)
-        };
-        let mode = guard.metadata().unwrap().mode();
+        let mode = backup.join(current).metadata().unwrap().mode();
         assert_eq!(mode & 0o077, 0, "a private file has become readable");
 
         let restored = RaftMachineStorage::open(backup.with_extension("restored"), unsynced());

@@ -319,9 +319,8 @@ fn backup_is_refused_only_if_it_does_not_fit() {
         assert!(!fits(store.backup(&backup)));
         assert!(!backup.exists());
 
-        // With RocksDB 10, a backup flushes, which is refused for as long as space is scarce.
         let backup = disk.mount_point().join("backup");
-        assert!(fits(store.backup(&backup)) || cfg!(rocksdb_10));
+        assert!(fits(store.backup(&backup)));
 
         leave_free(disk, MIB / 2);
         let backup = disk.mount_point().join("second");

@@ -79,7 +79,6 @@ fn kernel_syncs_the_wal_before_an_append_returns() {
 ///
 /// Regression: parts of 32 KiB limited the store to 24 MiB/s on a disk with 1 ms per request.
 #[test]
-#[cfg_attr(rocksdb_10, ignore = "these versions lack sync_file_range")]
 fn flush_waits_for_the_disk_about_once_per_mib() {
     let calls = calls_of(test_name!(), |dir| {
         let options = StoreOptions::default().with_column_families(["rows"]);
@@ -169,7 +168,6 @@ fn read_requests(disk: &Disk) -> u64 {
 ///
 /// Regression: each message began without readahead, and the catch-up waited 36 times per MiB.
 #[test]
-#[cfg_attr(rocksdb_10, ignore = "this version keeps RocksDB's own readahead")]
 fn catch_up_from_the_disk_reads_ahead_across_messages() {
     let Some(disk) = new_disk(FileSystem::Ext4) else {
         return;

@@ -272,7 +272,6 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
 ///
 /// Regression: RocksDB's checkpoint failed when the close of a WAL shortened the file.
 #[test]
-#[cfg_attr(rocksdb_10, ignore = "these versions repeat RocksDB's checkpoint")]
 #[expect(unsafe_code, reason = "the calls take no pointers")]
 fn backup_that_outlasts_its_wal_needs_one_attempt() {
     isolated(test_name!(), |backups| {

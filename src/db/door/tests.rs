@@ -12,7 +12,6 @@ use crate::db::open::apply::open_or_create;
 use crate::db::open::assemble::read_only_db;
 use crate::db::open::contents::IfMissing;
 use crate::db::own::Own;
-use crate::db::own::backup::with_flushes;
 use crate::db::own::segments::map::Span;
 use crate::db::own::switch::WalSwitch;
 use crate::db::own::upkeep::drops::drop_sst;
@@ -340,48 +339,6 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
         assert!(write_follows_sync(&db));
         assert!(!write_follows_sync(&db));
     }
-}
-
-/// During `with_flushes`, RocksDB may start a new WAL any number of times. Each write must
-/// therefore sync the earlier writes, even after a flush has happened.
-#[test]
-fn writes_follow_syncs_throughout_a_call_that_flushes() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open_or_create(dir.path(), &StoreOptions::default()).unwrap();
-    write_unsynced(&db);
-
-    let call = || {
-        for _ in 0..3 {
-            assert!(write_follows_sync(&db) && write_follows_sync(&db));
-            db.rocks().flush().unwrap();
-        }
-        Ok(())
-    };
-    with_flushes(own(&db), call).unwrap();
-
-    // `with_flushes` has synced the last write of the call. Later writes stay unsynced again.
-    assert!(write_follows_sync(&db));
-    assert!(!write_follows_sync(&db));
-}
-
-#[test]
-fn nearly_full_disk_refuses_a_call_that_flushes() {
-    let dir = tempfile::tempdir().unwrap();
-    // This reserve can never be created, so space counts as scarce.
-    let options = StoreOptions::default().with_reserve_bytes(1 << 60);
-    let db = open_or_create(dir.path(), &options).unwrap();
-
-    // A missing reserve counts only after `Space::start`.
-    let mut snapshots = crate::snapshots::SnapshotDir::unlocked(dir.path().into());
-    db.parts().space.start(&mut snapshots).unwrap();
-
-    assert!(matches!(
-        with_flushes(own(&db), || Ok(())),
-        Err(Error(Reason::Io { .. }))
-    ));
-
-    // The refusal leaves the store usable.
-    db.check_poison().unwrap();
 }
 
 /// The size and the purpose of a rewrite account for overlapping SST files, for readers that still

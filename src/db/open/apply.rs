@@ -417,7 +417,7 @@ fn recover_database(
     change_files(dir, plan)?;
 
     let families = families_to_open(plan, options);
-    let mut rocks_options = writable_options(options, dir, wal_dir)?;
+    let mut rocks_options = writable_options(options, wal_dir)?;
     // As a side effect, this option makes RocksDB treat errors of a WAL as final
     // (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again after ENOSPC, and
     // records its length as synced although the kernel may have dropped some of its pages.

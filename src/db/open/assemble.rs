@@ -17,7 +17,6 @@ use crate::db::own::segments::Segments;
 use crate::db::own::wal_files::WalFiles;
 use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
-use crate::db::rocks::compatibility;
 use crate::db::rocks::families::{Families, ROCKSDB_LOCK_FILE, Setup};
 use crate::db::rocks::options::{AutoCompactions, LEVEL_ZERO_RAFT_SSTS_MAX};
 use crate::db::rocks::resources::Resources;
@@ -100,12 +99,11 @@ impl Recovered {
         let raw = RawRecords::new(&families, Arc::clone(&health))?;
         let segments = Arc::new(Segments::load(&raw)?);
 
-        for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
-            compatibility::complete_segment_options(&families.rocks, family);
-            // Even with scarce space, new segments have to leave level 0, or they could not be
-            // dropped. `set_compactions` switches the compactions on only if no files overlap, so
-            // that RocksDB can move the files without copying them.
-            if is_normal_open && conditions.is_scarce && !conditions.was_corrupt {
+        // Even with scarce space, new segments have to leave level 0, or they could not be dropped.
+        // `set_compactions` switches the compactions on only if no files overlap, so that RocksDB
+        // can move the files without copying them.
+        if is_normal_open && conditions.is_scarce && !conditions.was_corrupt {
+            for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
                 health.set_compactions(family, AutoCompactions::On);
             }
         }

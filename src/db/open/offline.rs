@@ -60,7 +60,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let families = Manifest::current(&db_dir)?.state.family_names();
 
     let options = StoreOptions::default();
-    let mut rocks_options = writable_options(&options, dir, &wal_dir::find(dir)?)?;
+    let mut rocks_options = writable_options(&options, &wal_dir::find(dir)?)?;
     // If WALs were cut, the MANIFEST still lists their former lengths. Without tracking, RocksDB
     // deletes these lengths instead of checking them.
     rocks_options.set_track_and_verify_wals_in_manifest(false);

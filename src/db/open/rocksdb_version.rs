@@ -14,13 +14,15 @@
 
 use std::path::Path;
 
-use crate::db::rocks::compatibility::VERSION;
 use crate::error::{Error, Reason, Result};
 use crate::files::listing::list_numbered;
 use crate::rocksdb_files::manifest;
 use crate::rocksdb_files::options_file::newest_options;
 use crate::rocksdb_files::sst_file;
 use crate::rocksdb_files::wals;
+
+/// The version of RocksDB whose headers this crate is built with.
+const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 
 /// The major, minor and patch number of a version of RocksDB.
 type Version = [u32; 3];

@@ -48,25 +48,16 @@ impl AwaitedFlush {
     }
 
     /// Announces one flush of `family`.
-    pub(crate) fn announce_one(&self, family: &str) -> Announcement<'_> {
-        self.announce(|| match self.active_records(family) {
+    pub(crate) fn announce(&self, family: &str) -> Announcement<'_> {
+        self.is_announced.store(true, Ordering::SeqCst);
+        let mut end = self.end.lock();
+        *end = Some(match self.active_records(family) {
             Some(records) => End::FewerRecords {
                 family: family.to_owned(),
                 records,
             },
             None => End::Unknown,
-        })
-    }
-
-    /// Announces any number of flushes of any family.
-    pub(crate) fn announce_many(&self) -> Announcement<'_> {
-        self.announce(|| End::Unknown)
-    }
-
-    fn announce(&self, find_end: impl FnOnce() -> End) -> Announcement<'_> {
-        self.is_announced.store(true, Ordering::SeqCst);
-        let mut end = self.end.lock();
-        *end = Some(find_end());
+        });
         Announcement(self)
     }
 

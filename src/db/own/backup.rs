@@ -5,10 +5,8 @@ use std::path::Path;
 
 use super::Own;
 use crate::db::health::suspensions::Suspensions;
-use crate::db::rocks::compatibility;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, RocksOp};
 use crate::files::changes::{make_dir, sync_dir};
-use crate::files::incremental;
 use crate::files::incremental::{copy_into, link_into};
 use crate::files::paths::DATABASE_DIR;
 use crate::files::sync_marker::{self, slot};
@@ -25,14 +23,14 @@ pub(crate) fn checkpoint(db: &Own, dir: &Path, synced: &slot::MarkerRecord) -> R
     let _no_rewrite = parts.checkpoint_lock.lock();
     parts.wal.check_poison()?;
 
-    let path = dir.join(DATABASE_DIR);
-    let copy = || compatibility::checkpoint(&parts.families.rocks, &path, || copy_files(db, &path));
-    if compatibility::CHECKPOINT_FLUSHES {
-        with_flushes(db, copy)?;
-        replace_wal_links(&path)?;
-    } else {
-        copy()?;
-    }
+    // RocksDB must neither delete nor recycle a file during the copy.
+    let rocks = &parts.families.rocks;
+    rocks
+        .disable_file_deletions()
+        .map_err(Error::rocks(RocksOp::Checkpoint))?;
+    let copied = copy_files(db, &dir.join(DATABASE_DIR));
+    let enabled = rocks.enable_file_deletions();
+    copied.and(enabled.map_err(Error::rocks(RocksOp::Checkpoint)))?;
 
     // The backup has the same corrupt SST files, so its open must check them before RocksDB
     // compacts them.
@@ -79,30 +77,4 @@ fn copy_files(db: &Own, to: &Path) -> Result<()> {
         link_into(&from.join(format!("{number:06}.sst")), to)?;
     }
     sync_dir(to)
-}
-
-/// Runs `call`, during which RocksDB may flush the memtables at any moment. Each write
-/// meanwhile first syncs the earlier ones, because RocksDB starts a new WAL without syncing the
-/// old one. No rewrite of SST files may run at the same time.
-///
-/// # Errors
-/// `Reason::Io`: space is scarce, so a flush could poison the store or wait forever.
-pub(crate) fn with_flushes(db: &Own, call: impl FnOnce() -> Result<()>) -> Result<()> {
-    let parts = &db.parts;
-    if parts.space.is_scarce() {
-        let full = std::io::ErrorKind::StorageFull.into();
-        return Err(Error::io("flush", parts.families.path(), full));
-    }
-    db.writer.flusher.with_flushes(call)
-}
-
-/// Replaces a checkpoint's hard links to the store's WALs with copies. Unlike SST files, WALs
-/// change: an open cuts off torn writes, and RocksDB overwrites recycled WALs.
-fn replace_wal_links(path: &Path) -> Result<()> {
-    for (_, wal) in wals::list(path)? {
-        let copy = wal.with_extension("copy");
-        incremental::copy(&wal, &copy)?;
-        fs::rename(&copy, &wal).map_err(|e| Error::io("rename", &copy, e))?;
-    }
-    sync_dir(path)
 }

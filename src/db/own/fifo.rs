@@ -13,7 +13,6 @@ use std::sync::OnceLock;
 use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptions};
 
 use crate::config::StoreOptions;
-use crate::db::rocks::compatibility;
 use crate::db::rocks::options::{database_error, rocks_options, writable_options};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::rocksdb_files::manifest::Manifest;
@@ -129,9 +128,10 @@ pub(crate) fn open_fifo(path: &Path, wal_dir: &Path, family: &str) -> Result<DB>
     let options = StoreOptions::default();
     let families = Manifest::current(path)?.state.family_names();
 
-    let mut database = writable_options(&options, path.parent().unwrap_or(path), wal_dir)?;
+    let mut database = writable_options(&options, wal_dir)?;
     let mut fifo = rocks_options(&options);
-    compatibility::allow_fifo(&mut database, &mut fifo);
+    // RocksDB refuses FIFO compaction with both a time to live and a limit of open files.
+    fifo.set_ttl(0);
     fifo.set_compaction_style(DBCompactionStyle::Fifo);
 
     let descriptors = families.into_iter().map(|name| {

@@ -8,15 +8,14 @@
 //! first syncs the earlier ones:
 //!
 //! - A *partial* switch has skipped a column family whose flush would have had to wait.
-//! - A manual compaction or a checkpoint is about to flush. This is the
-//!   [*awaited*](super::awaited_flush) flush.
+//! - A manual compaction is about to flush. This is the [*awaited*](super::awaited_flush) flush.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use rocksdb::{FlushOptions, WriteBatch};
 
-use super::awaited_flush::{Announcement, AwaitedFlush};
+use super::awaited_flush::AwaitedFlush;
 use super::switch::WalSwitch;
 use super::wal_files::WalFiles;
 use crate::config::StoreOptions;
@@ -184,20 +183,8 @@ impl Flusher {
         family: &str,
         call: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.with_announcement(self.awaited.announce_one(family), call)
-    }
+        let _announcement = self.awaited.announce(family);
 
-    /// Like [`with_one_flush`](Self::with_one_flush), for a call that may flush any number of
-    /// times.
-    pub(crate) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
-        self.with_announcement(self.awaited.announce_many(), call)
-    }
-
-    fn with_announcement(
-        &self,
-        _announcement: Announcement<'_>,
-        call: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
         // A write that is already under way may have missed the announcement, so sync on its
         // behalf.
         self.sync_if_needed()?;

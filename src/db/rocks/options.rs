@@ -7,8 +7,8 @@ use rocksdb::{
     SliceTransform,
 };
 
-use super::compatibility;
 use super::resources::{Resources, next_open_files};
+use super::text_options;
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
     StoreOptions, has_segments,
@@ -65,16 +65,12 @@ pub(crate) fn reading_options(options: &StoreOptions, wal_dir: &Path) -> rocksdb
     rocks
 }
 
-/// Returns the options of a writable open. `dir` is the directory around that of the database.
+/// Returns the options of a writable open.
 ///
 /// Every such open needs these, however brief it is. RocksDB's defaults would allocate more than a
 /// whole memtable for each WAL, which is over 1 GiB in [`open_briefly`].
-pub(crate) fn writable_options(
-    options: &StoreOptions,
-    dir: &Path,
-    wal_dir: &Path,
-) -> Result<rocksdb::Options> {
-    let mut rocks = with_common_settings(compatibility::writable_defaults(dir)?, options);
+pub(crate) fn writable_options(options: &StoreOptions, wal_dir: &Path) -> Result<rocksdb::Options> {
+    let mut rocks = with_common_settings(text_options::writable_defaults()?, options);
     rocks.set_wal_dir(wal_dir);
     Ok(rocks)
 }
@@ -374,9 +370,8 @@ fn options_of_family(name: &str, options: &StoreOptions, cache: &BlockCache) -> 
         _ => application_options(options),
     };
     rocks.set_block_based_table_factory(&sst_options(name, cache));
-    // The two `compatibility` calls return `None` if the linked RocksDB does not accept their
-    // settings as text. The family then opens without these settings.
-    rocks = compatibility::without_readahead(&mut rocks).unwrap_or(rocks);
+    // These settings only save work, so the family opens without them if RocksDB refuses them.
+    rocks = text_options::without_readahead(&mut rocks).unwrap_or(rocks);
     if !has_segments(name) {
         return rocks;
     }
@@ -387,7 +382,7 @@ fn options_of_family(name: &str, options: &StoreOptions, cache: &BlockCache) -> 
         SEGMENT_COLUMN_FAMILY => Some(keys::SEGMENT_PREFIX_LEN),
         _ => None,
     };
-    compatibility::for_segments(&mut rocks, hint_prefix_len).unwrap_or(rocks)
+    text_options::for_segments(&mut rocks, hint_prefix_len).unwrap_or(rocks)
 }
 
 #[cfg(test)]
@@ -397,9 +392,8 @@ mod tests {
     #[test]
     fn rocksdb_accepts_insert_hint() {
         let prefix_len = 8;
-        let hinted =
-            compatibility::for_segments(&mut rocksdb::Options::default(), Some(prefix_len));
-        assert_eq!(hinted.is_some(), cfg!(not(rocksdb_10)));
+        let hinted = text_options::for_segments(&mut rocksdb::Options::default(), Some(prefix_len));
+        assert!(hinted.is_some());
     }
 
     /// In a family of the application, a Bloom filter answers the lookup of an absent key: first

@@ -99,7 +99,6 @@ mod tests {
     /// RocksDB merges two SST files, and has to keep them as it would during a long compaction.
     ///
     /// Regression: such files counted as the output of that compaction, which then lacked space.
-    #[cfg(not(rocksdb_10))]
     #[test]
     fn obsolete_files_are_no_output() {
         let dir = tempfile::tempdir().unwrap();

@@ -80,7 +80,6 @@ fn change_in_a_family_with_timestamps_is_refused() {
 }
 
 #[test]
-#[cfg(not(rocksdb_10))]
 fn change_in_a_family_without_memtable_writes_is_refused() {
     let option = "disallow_memtable_writes";
     let options = Options::default().get_options_from_string(format!("{option}=true"));
@@ -176,7 +175,6 @@ fn entries_of_an_idle_group_keep_no_blob_file() {
 
 /// With tiered storage, a compaction of RocksDB would make the live entries unreadable.
 #[test]
-#[cfg(not(rocksdb_10))]
 fn blob_files_are_not_rewritten_with_tiered_storage() {
     let option = "preclude_last_level_data_seconds";
     let family_options = with_blob_files().get_options_from_string(format!("{option}=3600"));

@@ -24,7 +24,6 @@ fn stores_open_whole_and_vote_on_a_full_disk() {
 /// RocksDB itself does not open on a full disk, and a borrowed database has no reserve. The disk
 /// therefore fills before the open of the store, when the database has allocated its WAL.
 #[test]
-#[cfg_attr(rocksdb_10, ignore = "these versions are built without fallocate")]
 fn borrowed_database_opens_whole_and_votes_on_a_full_disk() {
     test_on_small_disks("borrowed", |copy, disk| {
         let host = Host::open_with(copy.path(), Database::Borrowed, options(), || {

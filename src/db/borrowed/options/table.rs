@@ -4,8 +4,6 @@
 //! an option that is missing here, or if the model test of the storage has not run with a value
 //! that this file lists as tested.
 
-use std::collections::BTreeSet;
-
 /// The values of an option that a store accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
@@ -86,7 +84,7 @@ pub(crate) const DATABASE: OptionClasses = &[
     ("allow_data_in_errors db_log_dir dump_malloc_stats enable_thread_tracking file_checksum_gen_factory
       info_log_level keep_log_file_num listeners log_file_time_to_roll max_log_file_size
       skip_stats_update_on_db_open stats_dump_period_sec stats_history_buffer_size stats_persist_period_sec
-      skip_checking_sst_file_sizes_on_db_open verify_manifest_content_on_close", Irrelevant),
+      verify_manifest_content_on_close", Irrelevant),
     // Threads and schedules.
     ("daily_offpeak_time_utc delayed_write_rate delete_obsolete_files_period_micros
       enable_write_thread_adaptive_yield max_background_compactions max_background_flushes
@@ -201,25 +199,8 @@ pub(crate) const OTHER_FAMILY: OptionClasses = &[
     ("preserve_internal_time_seconds", Doubtful(ZERO, EXPERIMENTAL)),
 ];
 
-/// The listed options that the linked RocksDB does not have.
-const ABSENT: &str = if cfg!(rocksdb_10) {
-    "async_wal_precreate blob_compression_opts blob_direct_write_partitions cf_allow_ingest_behind
-     enable_blob_direct_write enforce_write_buffer_manager_during_recovery fail_if_no_udi_on_open fast_sst_open
-     index_block_search_type max_compaction_trigger_wakeup_seconds max_manifest_space_amp_pct
-     memtable_batch_lookup_optimization memtable_verify_per_key_checksum_on_seek
-     min_tombstones_for_range_conversion open_files_async optimize_manifest_for_recovery
-     read_io_executor_threads read_triggered_compaction_threshold reuse_manifest_on_open
-     separate_key_value_in_data_block super_block_alignment_size super_block_alignment_space_overhead_ratio
-     target_file_size_is_upper_bound uniform_cv_threshold use_direct_io_for_compaction_reads
-     use_udi_as_primary_index user_defined_index_factory verify_manifest_content_on_close verify_output_flags"
-} else {
-    "skip_checking_sst_file_sizes_on_db_open"
-};
-
-/// Returns each option of `rows` that the linked RocksDB has, with its class.
+/// Returns each option of `rows` with its class.
 pub(crate) fn classes(rows: OptionClasses) -> impl Iterator<Item = (&'static str, Class)> {
-    let absent: BTreeSet<_> = ABSENT.split_whitespace().collect();
     rows.iter()
         .flat_map(|(names, class)| names.split_whitespace().map(|name| (name, *class)))
-        .filter(move |(name, _)| !absent.contains(name))
 }

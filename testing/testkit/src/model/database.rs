@@ -125,7 +125,7 @@ pub const UNSAFE: &[&str] = &[
 /// # Errors
 /// RocksDB refuses the options, or cannot open the database.
 pub fn open_database(path: &Path, text: &str) -> io::Result<Arc<DB>> {
-    // Version 0.24 of the crate reads options as text only from a file.
+    // Only a file can pass one list of options to the database, its families and their tables.
     let dir = crate::scratch()?;
     std::fs::write(dir.path().join("OPTIONS-000001"), options_file(text))?;
     let cache = || Cache::new_lru_cache(32 << 20);
