@@ -40,7 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use prost::Message;
 
 #[cfg(doc)]
@@ -281,7 +281,7 @@ pub(crate) struct SnapshotDir {
     path: PathBuf,
     files: Arc<SnapshotFiles>,
     space: Arc<dyn SnapshotSpace>,
-    retention: Arc<Mutex<FileRetention>>,
+    retention: Arc<FairMutex<FileRetention>>,
     /// `None` if no store is open on the directory.
     lock: Option<Arc<Lock>>,
 }

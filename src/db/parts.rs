@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use crate::db::flushes::Flushes;
 use crate::db::health::SstHealth;
@@ -33,8 +33,9 @@ pub(crate) struct Parts {
     pub space: Space,
     /// The files whose loss poisons the store.
     pub presence: Presence,
-    /// Keeps the checkpoint of a backup from overlapping a drop, a move or a rewrite.
-    pub checkpoint_lock: Mutex<()>,
+    /// Keeps the checkpoint of a backup from overlapping a drop, a move or a rewrite. It is fair,
+    /// because the reclaimer takes it again for each step of a round.
+    pub checkpoint_lock: FairMutex<()>,
 }
 
 /// All that differs between the [`Parts`] of two kinds of databases.
@@ -76,7 +77,7 @@ impl Parts {
             layout: design.layout,
             space,
             presence: design.presence,
-            checkpoint_lock: Mutex::default(),
+            checkpoint_lock: FairMutex::default(),
         }
     }
 }

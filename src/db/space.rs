@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{FairMutex, FairMutexGuard};
 
 use self::background::BackgroundWork;
 use self::copy::ApplicationCopy;
@@ -103,16 +103,17 @@ pub(crate) struct Space {
     queued: AtomicU64,
     /// The bytes that writes may take without a measurement.
     window: AtomicU64,
-    permanent: Mutex<PermanentReservations>,
+    /// This lock and the next two are fair, because a loop of writes measures the disk under them.
+    permanent: FairMutex<PermanentReservations>,
     /// The space for RocksDB's compactions of the application's families.
-    for_application: Mutex<ApplicationCopy>,
+    for_application: FairMutex<ApplicationCopy>,
     /// Held while [`Space::decide`] runs, and while the rewrite of an application's family reserves
     /// its space. In that short time, the output of the rewrite counts up to three times: in the
     /// margin, as a reservation, and as the file that probes for a quota. A decision made then
     /// could refuse a write that fits.
     ///
     /// Take this lock before the writer's lock of the WAL, and before the two locks above.
-    decision_lock: Mutex<()>,
+    decision_lock: FairMutex<()>,
 }
 
 /// The reservations that a store holds as long as it is open, and the last measurement, from which
@@ -204,7 +205,7 @@ impl Space {
             wal: Arc::clone(sources.wal),
             flushes: Arc::clone(sources.flushes),
             background,
-            decision_lock: Mutex::default(),
+            decision_lock: FairMutex::default(),
             for_application: ApplicationCopy::new(gate.sst_disk.empty_reservation()).into(),
             gate: Arc::new(gate),
             wal_dir: sources.wal_dir.map(Path::to_owned),
@@ -511,7 +512,7 @@ impl Space {
 
     /// Brings the permanent reservations and the inputs of the admission rule up to date, and
     /// closes the window. No other thread can measure until the returned guard is dropped.
-    fn measure(&self) -> MutexGuard<'_, PermanentReservations> {
+    fn measure(&self) -> FairMutexGuard<'_, PermanentReservations> {
         let mut permanent = self.permanent.lock();
 
         // The window counts as queued, so its unused part has to be subtracted there too.

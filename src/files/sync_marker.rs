@@ -37,7 +37,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::SyncMarkerPolicy;
 use crate::error::{CorruptionKind, Error, Reason, Result, copy_io_error};
@@ -213,7 +213,10 @@ impl SyncMarker {
 
         let was_dirty = std::mem::replace(&mut state.is_dirty, true);
         if shared.policy == SyncMarkerPolicy::Strict {
-            return shared.sync(&mut state);
+            // The condition variable needs a plain mutex, so let a waiting reader in explicitly.
+            let synced = shared.sync(&mut state);
+            MutexGuard::unlock_fair(state);
+            return synced;
         }
         if !was_dirty {
             shared.changed.notify_one();

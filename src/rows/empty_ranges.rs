@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 use rocksdb::Direction;
 
 use super::ranges::{KeyRange, successor};
@@ -24,22 +24,24 @@ const RANGE_OVERHEAD_BYTES: usize = 112;
 /// the scan would miss a row, and the replicas would diverge. The owner must therefore be the only
 /// writer of these families, must report each put, and must keep the ranges locked from that report
 /// until RocksDB has the write. It is always safe to forget a range.
-pub(crate) struct EmptyRangeCache(BTreeMap<String, Mutex<EmptyRanges>>);
+///
+/// The locks are fair, because a write holds them until RocksDB has it, and a scan while it reads.
+pub(crate) struct EmptyRangeCache(BTreeMap<String, FairMutex<EmptyRanges>>);
 
 impl EmptyRangeCache {
     /// Creates an empty cache for `families`, of which the caller must be the only writer.
     pub(crate) fn new(families: &[String]) -> Self {
-        let without_ranges = |family: &String| (family.clone(), Mutex::default());
+        let without_ranges = |family: &String| (family.clone(), FairMutex::default());
         EmptyRangeCache(families.iter().map(without_ranges).collect())
     }
 
     /// Returns the ranges of a family, or `None` if the cache was not created for that family.
-    pub(crate) fn of_family(&self, family: &str) -> Option<&Mutex<EmptyRanges>> {
+    pub(crate) fn of_family(&self, family: &str) -> Option<&FairMutex<EmptyRanges>> {
         self.0.get(family)
     }
 
     /// Returns the name and the ranges of each family.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &Mutex<EmptyRanges>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &FairMutex<EmptyRanges>)> {
         self.0.iter()
     }
 

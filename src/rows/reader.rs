@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
 
 use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
@@ -118,7 +118,7 @@ impl<'a> DatabaseReader<'a> {
 
     /// Returns the cache of the key ranges in which a family has no rows. Returns `None` unless
     /// this reader belongs to the family's only writer.
-    fn empty_ranges(&self, family: &str) -> Option<&'a Mutex<EmptyRanges>> {
+    fn empty_ranges(&self, family: &str) -> Option<&'a FairMutex<EmptyRanges>> {
         self.cache?.of_family(family)
     }
 

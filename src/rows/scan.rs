@@ -5,7 +5,7 @@
 //! only the keys between the cached ranges, and adds all keys that it has passed to the cache.
 //! Dense rows thus cost no lookups in the cache.
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 use rocksdb::{DBRawIterator, Direction, ErrorKind, ReadOptions, Snapshot};
 
 use super::empty_ranges::EmptyRanges;
@@ -30,7 +30,7 @@ pub(super) struct ScanSource<'a, 'f> {
     /// The state that a pinned reader sees, or `None` for the newest state.
     pub snapshot: Option<&'a Snapshot<'a>>,
     /// The cache of the family's empty ranges, if the reader has one.
-    pub empty_ranges: Option<&'a Mutex<EmptyRanges>>,
+    pub empty_ranges: Option<&'a FairMutex<EmptyRanges>>,
 }
 
 /// An iterator over the rows in a range of keys.
@@ -53,7 +53,7 @@ pub(super) struct Scan<'a, 'f> {
 /// The state from which a scan finds its next row.
 enum Position<'a> {
     /// The remaining keys begin with a cached range.
-    AtEmptyRange(&'a Mutex<EmptyRanges>),
+    AtEmptyRange(&'a FairMutex<EmptyRanges>),
     /// A search has found the previous row, so there is no iterator.
     AfterSearch,
     BeforeSeek(DBRawIterator<'a>),

@@ -1,13 +1,15 @@
-//! The warnings of a store whose writes are slow. They come from another thread, so each test runs
-//! in a separate process, with a logger for all threads.
+//! A store whose writes are slow: its warnings, and the threads that wait. The warnings come from
+//! another thread, so each test runs in a separate process, with a logger for all threads.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::Duration;
 
 use raft_rocks::rocksdb::{CompactionDecision, DB, Options};
 use raft_rocks::{RaftStore, StoreOptions};
-use raft_rocks_testkit::{DEADLINE, scratch, until_blocking};
+use raft_rocks_testkit::{DEADLINE, assert_not_starved, scratch, until_blocking};
 
 use crate::common::entries;
 use crate::io_shim::shim;
@@ -115,5 +117,49 @@ fn delay_by_lagging_compactions_is_reported_with_its_rate() {
 
         assert!(warnings.figure_after("RocksDB limits writes to") > 0);
         drop(release);
+    });
+}
+
+/// Keeps this thread from preempting the one that wakes it, which would hide an unfair lock.
+#[expect(unsafe_code, reason = "the pointer is valid during the call")]
+fn wake_without_preemption() {
+    let parameters = libc::sched_param { sched_priority: 0 };
+    assert_eq!(
+        unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &parameters) },
+        0
+    );
+}
+
+#[test]
+fn loop_of_writes_does_not_starve_a_scan_of_owned_rows() {
+    in_child(test_name!(), 5, |dir, _warnings| {
+        // Each write fills the memtable, so the next one waits for a sync.
+        let value = vec![7; 64 << 10];
+        let options = StoreOptions::default().with_memtable_bytes(64 << 10);
+        let store = RaftStore::open(dir, options.with_column_families(["rows"])).unwrap();
+        let group = store.group(0).unwrap();
+        let rows = group.claim_families(&["rows"]).unwrap();
+
+        // Prepare the batches, so that little happens between two writes.
+        let batch = |_| group.batch().put("rows", "key", value.as_slice());
+        let mut batches = Vec::from_iter((0..600).map(batch));
+        let write = || rows.write(batches.pop().unwrap()).unwrap();
+        let scan = || assert!(rows.reader().scan("rows", ..).unwrap().next().is_some());
+        wake_without_preemption();
+        assert_not_starved(write, scan);
+    });
+}
+
+/// `pause_reclaiming` takes the lock that a backup and each step of the reclaimer take.
+#[test]
+fn loop_of_reclaiming_steps_does_not_starve_a_backup() {
+    in_child(test_name!(), 5, |dir, _warnings| {
+        let store = RaftStore::open(dir, StoreOptions::default()).unwrap();
+        let slow_step = || {
+            let _paused = store.pause_reclaiming();
+            thread::sleep(Duration::from_millis(5));
+        };
+
+        assert_not_starved(slow_step, || drop(store.pause_reclaiming()));
     });
 }

@@ -24,7 +24,7 @@ use std::fmt::Display;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{FairMutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
@@ -34,6 +34,9 @@ use tempfile::TempDir;
 #[derive(Clone, Debug)]
 pub struct MemStorage {
     core: Arc<RwLock<MemStorageCore>>,
+    /// Held while a thread waits for `core`. That lock is not fair, and a writer holds it across a
+    /// sync, so a loop of writes would otherwise starve the readers.
+    turn: Arc<FairMutex<()>>,
 }
 
 /// The content of a [`MemStorage`].
@@ -79,6 +82,7 @@ impl Default for MemStorage {
         };
         MemStorage {
             core: Arc::new(RwLock::new(core)),
+            turn: Arc::default(),
         }
     }
 }
@@ -115,11 +119,13 @@ impl MemStorage {
 
     /// Locks the content for reading.
     pub fn rl(&self) -> RwLockReadGuard<'_, MemStorageCore> {
+        let _turn = self.turn.lock();
         self.core.read()
     }
 
     /// Locks the content for writing.
     pub fn wl(&self) -> RwLockWriteGuard<'_, MemStorageCore> {
+        let _turn = self.turn.lock();
         self.core.write()
     }
 }

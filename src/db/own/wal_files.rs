@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use super::length::WalLength;
 use super::notes::SyncNotes;
@@ -20,7 +20,8 @@ pub(crate) struct WalFiles {
     pub dir: PathBuf,
     pub marker: SyncMarker,
     pub notes: SyncNotes,
-    pub length: Mutex<WalLength>,
+    /// The lock is fair, because each sync may write zeros under it while a write waits.
+    pub length: FairMutex<WalLength>,
     /// Remembers the newest file.
     presence: Presence,
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 
 use super::rule::{Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result};
@@ -16,19 +16,19 @@ use crate::files::free_space::free_bytes;
 
 /// The reserved bytes by device number. All stores of the process share these counters, so that two
 /// stores on the same disk do not count on the same free space.
-static RESERVED: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>> = Mutex::new(BTreeMap::new());
+static RESERVED: Mutex<BTreeMap<u64, Arc<FairMutex<u64>>>> = Mutex::new(BTreeMap::new());
 
 /// The file system of a directory.
 pub(crate) struct Disk {
     pub dir: PathBuf,
     /// The sum of all reservations on this file system.
-    reserved: Arc<Mutex<u64>>,
+    reserved: Arc<FairMutex<u64>>,
 }
 
 /// Free space that no other bulk write can get. Drop it when the bytes are written.
 #[must_use]
 pub(crate) struct Reservation {
-    reserved: Arc<Mutex<u64>>,
+    reserved: Arc<FairMutex<u64>>,
     bytes: u64,
 }
 
