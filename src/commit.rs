@@ -29,6 +29,7 @@ use crate::config::{FsyncPolicy, StoreOptions};
 use crate::db::Db;
 use crate::db::LARGE_DATA_BYTES;
 use crate::error::{Error, Reason, Result};
+use crate::fork;
 use crate::format::write_batch::EncodedBatch;
 use crate::metrics;
 use crate::thread::{join, spawn};
@@ -328,11 +329,13 @@ impl GroupCommit {
         }
     }
 
-    /// Refuses a call from the thread that acknowledges writes, which would wait for itself.
+    /// Refuses a call from a thread that would wait for the committer forever: the committer
+    /// itself, or a thread in the child of a fork.
     ///
     /// # Errors
-    /// [`Reason::CalledFromCallback`].
+    /// [`Reason::CalledFromCallback`], [`Reason::Forked`].
     pub(crate) fn check_thread(&self) -> Result<()> {
+        fork::check()?;
         if is_current(&self.committer) {
             return Err(Error(Reason::CalledFromCallback));
         }

@@ -3,12 +3,14 @@
 use std::thread::{Builder, JoinHandle, current};
 
 use crate::error::{Error, Reason, Result};
+use crate::fork;
 
 /// Starts a thread that the system shows under `name`.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>> {
+    fork::watch();
     let started = Builder::new().name(name.to_owned()).spawn(run);
     started.map_err(|source| Error(Reason::Thread { name, source }))
 }

@@ -106,6 +106,7 @@ impl ErrorKind {
             | Reason::StagedSnapshotMismatch { .. }
             | Reason::SyncRequired
             | Reason::CalledFromCallback
+            | Reason::Forked
             | Reason::ColumnFamily { .. }
             | Reason::TooLong { .. }
             | Reason::CompactUnsafe { .. } => ErrorKind::InvalidInput,

@@ -507,6 +507,12 @@ pub enum Reason {
     )]
     CalledFromCallback,
 
+    /// The process is the child of a fork that followed the open of a store.
+    #[error(
+        "this process was forked after a store had been opened, and lacks the threads of RocksDB; fork before the first open, or start a new program"
+    )]
+    Forked,
+
     /// The application's column family does not exist or holds the raft records.
     #[error(
         "column family {family:?} does not belong to the application; use a name other than those of the \

@@ -33,6 +33,7 @@ use crate::files::listing::{list, list_if_present};
 use crate::files::lock::Lock;
 use crate::files::paths::{BACKUP_FILE, DATABASE_DIR, LOCK_FILE, default_snapshot_dir};
 use crate::files::whole_dir::create_whole;
+use crate::fork;
 use crate::log::recovery::{self, Depth};
 use crate::rocksdb_files::wals;
 use crate::snapshots::{SnapshotDir, is_final};
@@ -98,6 +99,8 @@ impl RaftStore {
 
     /// Copies the store to a temporary directory and verifies the copy, which then becomes `dir`.
     fn create_backup(&self, dir: &Path) -> Result<BackupReport> {
+        fork::check()?;
+
         // Only a store with its own database can be backed up. `synced` reads the sync marker, and
         // so fails for a database that the application has opened.
         self.inner.db.synced()?;

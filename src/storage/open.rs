@@ -20,6 +20,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::listing::canonical;
 use crate::files::paths::default_snapshot_dir;
 use crate::files::whole_dir::check_directory_path;
+use crate::fork;
 use crate::log::recovery;
 
 /// The store that a constructor accepts.
@@ -211,6 +212,7 @@ fn open_in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> R
 
 /// Checks the options and the directory, opens the database, and starts the store on it.
 fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<RaftStore> {
+    fork::check()?;
     options.validate()?;
     check_directory_path(dir, "dir")?;
     check_snapshot_dir_differs(&options, dir)?;
@@ -260,6 +262,7 @@ fn open_borrowed(
     options: StoreOptions,
     expected: Expected,
 ) -> Result<RaftStore> {
+    fork::check()?;
     options.validate()?;
     check_borrowed_options(&rocks, &options)?;
 

@@ -112,6 +112,7 @@ fn examples() -> Vec<Error> {
         // The store does not allow this call.
         Error(Reason::SyncRequired),
         Error(Reason::CalledFromCallback),
+        Error(Reason::Forked),
         Error(Reason::ColumnFamily { family: text("kv") }),
         Error(Reason::TooLong { what: "value", len: 5_000_000_000 }),
         Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }),

@@ -21,6 +21,7 @@ mod crash_groups;
 mod disk_full;
 mod disk_snapshot;
 mod disk_space;
+mod forks;
 mod io_faults;
 mod power_cut;
 mod requests;

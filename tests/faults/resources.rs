@@ -25,7 +25,7 @@ fn options() -> StoreOptions {
 
 /// Runs a test in a process of its own, whose end does not wait for RocksDB's threads.
 #[expect(unsafe_code, reason = "`_exit` has no precondition")]
-fn isolated(name: &str, test: impl FnOnce(&Path)) {
+pub fn isolated(name: &str, test: impl FnOnce(&Path)) {
     const DIR: &str = "ISOLATED_TEST_DIR";
     let Some(dir) = std::env::var_os(DIR) else {
         let dir = scratch().unwrap();

@@ -14,6 +14,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptio
 
 use crate::config::StoreOptions;
 use crate::db::rocks::options::{database_error, rocks_options, writable_options};
+use crate::db::rocks::resources::prepare_open;
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::rocksdb_files::manifest::Manifest;
 
@@ -145,6 +146,7 @@ pub(crate) fn open_fifo(path: &Path, wal_dir: &Path, family: &str) -> Result<DB>
 
     // With paranoid checks, a corrupt index or footer of an SST file would prevent the open.
     database.set_paranoid_checks(false);
+    prepare_open()?;
     DB::open_cf_descriptors(&database, path, descriptors)
         .map_err(database_error(RocksOp::Open, path))
 }

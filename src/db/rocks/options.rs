@@ -7,7 +7,7 @@ use rocksdb::{
     SliceTransform,
 };
 
-use super::resources::{Resources, next_open_files};
+use super::resources::{Resources, next_open_files, prepare_open};
 use super::text_options;
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
@@ -282,7 +282,7 @@ pub(crate) fn open<'a>(
     // buffer is full, so a threshold of a whole part would be reached only by every second write.
     rocks_options.set_bytes_per_sync(SST_PART_LEN / 2);
 
-    let resources = Resources::claim(options, &mut rocks_options);
+    let resources = Resources::claim(options, &mut rocks_options)?;
     let mut families = family_options(options, &resources.block_cache, families);
     for (_, family) in &mut families {
         family.set_disable_auto_compactions(compactions == AutoCompactions::Off);
@@ -309,6 +309,7 @@ pub(crate) fn open_briefly<'a>(
         family.set_write_buffer_size(options.memtable_capacity().saturating_mul(3).max(1 << 30));
     }
 
+    prepare_open()?;
     DB::open_cf_with_opts(rocks_options, path, families)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -322,6 +323,7 @@ pub(crate) fn open_read_only(
 ) -> Result<DB> {
     let families = family_options(options, &options.block_cache(), families);
     let fails_if_wal_exists = false;
+    prepare_open()?;
     DB::open_cf_with_opts_for_read_only(rocks_options, path, families, fails_if_wal_exists)
         .map_err(database_error(RocksOp::Open, path))
 }

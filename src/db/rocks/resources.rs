@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rocksdb::{DB, Env, Options};
 
 use crate::config::{OPEN_FILES_MIN, StoreOptions};
-use crate::error::open_files_limit;
+use crate::error::{Result, open_files_limit};
+use crate::fork;
 use crate::memory::BlockCache;
 
 /// The most open files by default. Each open SST file also keeps its filter in memory, and its
@@ -46,7 +47,7 @@ pub(crate) struct Resources {
 impl Resources {
     /// Claims the resources of one more store, and sets its limits of jobs and open files in
     /// `rocks`.
-    pub(crate) fn claim(options: &StoreOptions, rocks: &mut Options) -> Self {
+    pub(crate) fn claim(options: &StoreOptions, rocks: &mut Options) -> Result<Self> {
         // Allow two compactions for each family of the application, and one for the log. An SST
         // file of the log can be dropped only after a compaction has moved it out of level 0, so
         // the application must not occupy all threads. RocksDB runs several compactions at once
@@ -56,20 +57,22 @@ impl Resources {
         let automatic_compactions =
             COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;
 
+        // After an error, the drop of this value takes the store off both counts.
+        let resources = Resources {
+            block_cache: options.block_cache(),
+            compactions,
+        };
+
         // Each store can also run one flush and one manual compaction. The remaining threads are
         // for a database that the application may have opened itself.
         let flush_threads = stores + 1;
         let compaction_threads = automatic_compactions + stores + 2;
-        grow_pools(flush_threads, compaction_threads);
+        grow_pools(flush_threads, compaction_threads)?;
 
         let flushes = 1;
         set_jobs(rocks, flushes, compactions);
         rocks.set_max_open_files(open_files(options, stores));
-
-        Resources {
-            block_cache: options.block_cache(),
-            compactions,
-        }
+        Ok(resources)
     }
 }
 
@@ -103,12 +106,24 @@ fn default_open_files(nth: usize) -> usize {
     (limit / 8 / nth).clamp(OPEN_FILES_MIN, OPEN_FILES_MAX)
 }
 
+/// Prepares the process for an open of RocksDB that has no [`Resources`], such as that of a check.
+///
+/// # Errors
+/// The process is the child of a fork.
+pub(crate) fn prepare_open() -> Result<()> {
+    // Each open starts at least one thread in each pool, even a read-only one.
+    grow_pools(1, 1)
+}
+
 /// Grows RocksDB's thread pools until they can run these numbers of jobs at once.
 ///
 /// The setters of `Env` could shrink a pool that the application has enlarged, and `Env` has no
 /// getters. An open, however, only ever enlarges the pools (`SanitizeOptions`), even if it fails.
 /// This function therefore tries to open a database that does not exist.
-fn grow_pools(flushes: usize, compactions: usize) {
+fn grow_pools(flushes: usize, compactions: usize) -> Result<()> {
+    fork::check()?;
+    fork::watch();
+
     let old_flush_threads = FLUSH_THREADS.fetch_max(flushes, Ordering::Relaxed);
     let old_compaction_threads = COMPACTION_THREADS.fetch_max(compactions, Ordering::Relaxed);
     let must_grow = old_flush_threads < flushes || old_compaction_threads < compactions;
@@ -119,6 +134,7 @@ fn grow_pools(flushes: usize, compactions: usize) {
         set_jobs(&mut options, flushes, compactions);
         drop(DB::open(&options, "/"));
     }
+    Ok(())
 }
 
 /// Sets how many flushes and how many compactions a database may run at once.

@@ -13,6 +13,7 @@ use super::rule::{BulkWrite, Purpose, Sizes};
 use crate::db::signals::closing::{Closing, sleep_briefly};
 use crate::db::signals::mailbox::Mailbox;
 use crate::error::{ErrorKind, Result};
+use crate::fork;
 use crate::snapshots::{SnapshotFiles, SnapshotSpace, remove_or_warn};
 
 /// The longest wait of a write for the reclaimer.
@@ -133,6 +134,11 @@ impl SnapshotSpace for Gate {
     }
 
     fn delete(&self, path: &Path) {
+        // A staged snapshot that a child drops still belongs to the parent.
+        if fork::is_child() {
+            return;
+        }
+
         // Keep a large file open across its deletion, so that the deleter can free it in parts.
         let deletion = Deletion::prepare(path);
         remove_or_warn(path);

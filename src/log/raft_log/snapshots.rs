@@ -7,6 +7,7 @@ use raft::eraftpb::SnapshotMetadata;
 use super::{RaftLog, events};
 use crate::db::BulkWrite;
 use crate::error::{CorruptionKind, Error, Result};
+use crate::fork;
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, SnapshotRecord};
 use crate::log::batch::request::IncomingSnapshot;
@@ -31,6 +32,7 @@ impl RaftLog {
         term: u64,
         conf_state: record::ConfState,
     ) -> Result<SnapshotWriter> {
+        fork::check()?;
         self.check_writable()?;
 
         let id = SnapshotId {
