@@ -27,5 +27,6 @@ mod power_cut;
 mod requests;
 mod resources;
 mod slow_disk;
+mod thread_limits;
 
 raft_rocks_testkit::private_mounts!();

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use rocksdb::{DB, Env, Options};
 
 use crate::config::{OPEN_FILES_MIN, StoreOptions};
 use crate::error::{Result, open_files_limit};
 use crate::fork;
 use crate::memory::BlockCache;
+use crate::thread;
 
 /// The most open files by default. Each open SST file also keeps its filter in memory, and its
 /// index or the top level of it.
@@ -23,11 +25,21 @@ static STORES: AtomicUsize = AtomicUsize::new(0);
 /// The number of automatic compactions that all these stores together can run at once.
 static COMPACTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// The size to which [`grow_pools`] has grown RocksDB's thread pool for flushes.
-static FLUSH_THREADS: AtomicUsize = AtomicUsize::new(0);
+/// The sizes to which [`grow_pools`] has grown RocksDB's thread pools.
+static POOLS: Mutex<PoolSizes> = Mutex::new(PoolSizes {
+    flushes: 0,
+    compactions: 0,
+});
 
-/// The size to which [`grow_pools`] has grown RocksDB's thread pool for compactions.
-static COMPACTION_THREADS: AtomicUsize = AtomicUsize::new(0);
+/// The threads that an open starts outside the pools: RocksDB's timer, which ends with the last
+/// open database.
+const TIMER_THREADS: usize = 1;
+
+/// The numbers of threads in RocksDB's pools.
+struct PoolSizes {
+    flushes: usize,
+    compactions: usize,
+}
 
 /// The resources of a writable database. The caller keeps them until the database is closed.
 ///
@@ -109,7 +121,7 @@ fn default_open_files(nth: usize) -> usize {
 /// Prepares the process for an open of RocksDB that has no [`Resources`], such as that of a check.
 ///
 /// # Errors
-/// The process is the child of a fork.
+/// As [`grow_pools`].
 pub(crate) fn prepare_open() -> Result<()> {
     // Each open starts at least one thread in each pool, even a read-only one.
     grow_pools(1, 1)
@@ -120,15 +132,24 @@ pub(crate) fn prepare_open() -> Result<()> {
 /// The setters of `Env` could shrink a pool that the application has enlarged, and `Env` has no
 /// getters. An open, however, only ever enlarges the pools (`SanitizeOptions`), even if it fails.
 /// This function therefore tries to open a database that does not exist.
+///
+/// # Errors
+/// The process is the child of a fork, or cannot start the threads of the pools and of the open
+/// that follows. RocksDB would abort the process with an uncaught exception in the second case.
 fn grow_pools(flushes: usize, compactions: usize) -> Result<()> {
     fork::check()?;
-    fork::watch();
 
-    let old_flush_threads = FLUSH_THREADS.fetch_max(flushes, Ordering::Relaxed);
-    let old_compaction_threads = COMPACTION_THREADS.fetch_max(compactions, Ordering::Relaxed);
-    let must_grow = old_flush_threads < flushes || old_compaction_threads < compactions;
+    let mut pools = POOLS.lock();
+    let new_threads =
+        flushes.saturating_sub(pools.flushes) + compactions.saturating_sub(pools.compactions);
+    thread::check_available("rocksdb", new_threads + TIMER_THREADS)?;
 
-    if must_grow && let Ok(in_memory) = Env::mem_env() {
+    if new_threads > 0
+        && let Ok(in_memory) = Env::mem_env()
+    {
+        pools.flushes = pools.flushes.max(flushes);
+        pools.compactions = pools.compactions.max(compactions);
+
         let mut options = Options::default();
         options.set_env(&in_memory);
         set_jobs(&mut options, flushes, compactions);
