@@ -28,6 +28,7 @@ use crate::db::health::suspensions::Suspensions;
 use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::families::{Families, ROCKSDB_LOCK_FILE, Setup};
+use crate::db::wal::Writer;
 use crate::error::Result;
 use crate::files::listing::canonical;
 use crate::files::presence::Presence;
@@ -89,17 +90,24 @@ impl Borrowed {
             return Ok(());
         }
 
-        let mut batch = WriteBatch::from_data(joined.bytes());
+        let batch = WriteBatch::from_data(joined.bytes());
         let len = joined.bytes().len() as u64;
         let deletes_records = joined.deletes_records;
 
-        self.chain.extend(&mut batch).map_err(|e| wal.fail(e))?;
-        writer.write(batch, len)?;
-        self.chain.advance();
+        self.write_link(&mut writer, batch, len)?;
 
         if deletes_records {
             mailbox.post(|events| events.deleted_records = true);
         }
+        Ok(())
+    }
+
+    /// Writes `batch` as the next link of the chain. The statistics count `len` bytes.
+    fn write_link(&self, writer: &mut Writer<'_>, mut batch: WriteBatch, len: u64) -> Result<()> {
+        let wal = &self.parts.wal;
+        self.chain.extend(&mut batch).map_err(|e| wal.fail(e))?;
+        writer.write(batch, len)?;
+        self.chain.advance();
         Ok(())
     }
 }

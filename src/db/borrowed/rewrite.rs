@@ -4,7 +4,7 @@
 //! all background work, including the owner's.
 
 use super::Borrowed;
-use super::blobs::{BlobCollection, would_compaction_lose_blobs};
+use super::blobs::{vacate_blob_files, would_compaction_lose_blobs};
 use crate::db::parts::Parts;
 use crate::db::reclaim::rewrite::verify;
 use crate::db::reclaim::rewrite::{Rewrite, Rewriter, compact};
@@ -36,7 +36,7 @@ impl Rewriter for Borrowed {
         let (purpose, bytes) = space_for_rewrite(self, rewrite)?;
         let _reservations = parts.space.reserve_for_compaction(purpose, bytes)?;
         if verify(parts, rewrite)? {
-            let _collection = BlobCollection::begin(&parts.families, family);
+            vacate_blob_files(self, rewrite.live_bytes)?;
             compact(parts, rewrite);
             log_rewrite(parts, rewrite);
         }

@@ -101,12 +101,16 @@ fn blob_bytes(db: &DB) -> u64 {
     sizes.map(|metadata| metadata.len()).sum()
 }
 
-/// Returns the lines about blob files in the newest `OPTIONS` file.
-fn blob_options(db: &DB) -> Vec<String> {
+fn newest_options_file(db: &DB) -> PathBuf {
     let mut files = files_in(db, |name| {
         name.starts_with("OPTIONS-") && !name.contains('.')
     });
-    let text = std::fs::read_to_string(files.pop().unwrap()).unwrap();
+    files.pop().unwrap()
+}
+
+/// Returns the lines about blob files in the newest `OPTIONS` file.
+fn blob_options(db: &DB) -> Vec<String> {
+    let text = std::fs::read_to_string(newest_options_file(db)).unwrap();
     let lines = text.lines().filter(|line| line.contains("blob"));
     lines.map(str::to_owned).collect()
 }
@@ -171,6 +175,35 @@ fn entries_of_an_idle_group_keep_no_blob_file() {
     store.close().unwrap();
     assert_eq!(blob_options(&db), options_of_owner);
     assert_idle_group_is_intact(&db, unsynced());
+}
+
+/// The owner sets blob options that the `OPTIONS` file lacks, as after a failure to write it. The
+/// store must neither undo them, nor write any options that could overwrite a concurrent change.
+#[test]
+fn rewrite_keeps_the_blob_options_of_the_owner() {
+    let dir = scratch().unwrap();
+    let db = database(dir.path(), "raft", &with_blob_files());
+    let store = store_with_blobs(&db, unsynced(), Some(2));
+    let set = |options: &[_]| {
+        db.set_options_cf(&db.cf_handle("raft").unwrap(), options)
+            .unwrap()
+    };
+
+    let stale_text = std::fs::read(newest_options_file(&db)).unwrap();
+    set(&[("blob_garbage_collection_age_cutoff", "0.5")]);
+    let options_of_owner = blob_options(&db);
+    let file_of_owner = newest_options_file(&db);
+    std::fs::write(&file_of_owner, stale_text).unwrap();
+
+    compact_keeping(&store.group(1).unwrap(), 0);
+    until_blocking("the space", || (blob_bytes(&db) < MIB).then_some(()));
+    store.close().unwrap();
+    let file_after_rewrite = newest_options_file(&db);
+
+    // Any change makes RocksDB record the options that are in effect.
+    set(&[("max_write_buffer_number", "3")]);
+    assert_eq!(blob_options(&db), options_of_owner);
+    assert_eq!(file_after_rewrite, file_of_owner);
 }
 
 /// With tiered storage, a compaction of RocksDB would make the live entries unreadable.
