@@ -588,7 +588,7 @@ impl Space {
         self.gate.segment_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the queue of the large deleted files whose space is freed in parts.
+    /// Returns the queue of the large deleted files whose space is freed in the background.
     pub(crate) fn deleter(&self) -> &Deleter {
         &self.gate.deleter
     }

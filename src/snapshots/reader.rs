@@ -3,7 +3,6 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
@@ -70,17 +69,15 @@ impl SnapshotReader {
             term: record.term,
         };
 
-        let input = File::open(&path)
-            .and_then(lock_against_truncation)
-            .map_err(|e| match e.kind() {
-                io::ErrorKind::NotFound => corrupt(
-                    &path,
-                    id,
-                    "the file that the snapshot record names",
-                    "no file (check the option snapshot_dir first)",
-                ),
-                _ => Error::io("open", &path, e),
-            })?;
+        let input = File::open(&path).map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => corrupt(
+                &path,
+                id,
+                "the file that the snapshot record names",
+                "no file (check the option snapshot_dir first)",
+            ),
+            _ => Error::io("open", &path, e),
+        })?;
         let chunks = ChunkReader::new(io::BufReader::new(input), id, file.clone())
             .map_err(|e| read_error(&path, id, &e))?;
 
@@ -407,25 +404,6 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// Takes a shared lock on a file, so that its data stays readable even if the file is deleted.
-///
-/// The store frees the space of a deleted file by truncating it step by step
-/// (`rocks/space/deleter.rs`), but only while it can lock the file exclusively.
-///
-/// # Errors
-/// `NotFound` if the file was deleted between its open and this call, because it may be truncated
-/// already.
-fn lock_against_truncation(file: File) -> io::Result<File> {
-    // Check for a deletion before reporting a failure to lock: if the deleter holds the lock, the
-    // caller has to get `NotFound`.
-    let lock_result = file.try_lock_shared();
-    if file.metadata()?.nlink() == 0 {
-        return Err(io::ErrorKind::NotFound.into());
-    }
-    lock_result?;
-    Ok(file)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -437,16 +415,6 @@ mod tests {
     // The values of the last argument of `verify`.
     const ALL_DATA: bool = true;
     const HEADER_ONLY: bool = false;
-
-    #[test]
-    fn file_cannot_be_pinned_after_its_deletion() {
-        // `tempfile` returns an open file that has no name, like one that was deleted.
-        let deleted = tempfile::tempfile().unwrap();
-        assert_eq!(
-            lock_against_truncation(deleted).unwrap_err().kind(),
-            io::ErrorKind::NotFound
-        );
-    }
 
     #[test]
     fn read_all_returns_written_data_of_any_length() {

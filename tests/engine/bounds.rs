@@ -262,41 +262,6 @@ fn reserve_follows_the_memtable_unless_it_is_set() {
     assert_eq!(reserve_mib(with_reserve_mib(0)), 0);
 }
 
-/// A snapshot file of 6 MiB is replaced while a reader has it open. The reader must get all data.
-/// Afterwards, a descriptor that the test holds must see the file shrink.
-#[test]
-fn deleted_snapshots_are_freed_in_parts() {
-    use std::io::Read;
-    let dir = scratch().unwrap();
-    let log = RaftMachineStorage::create(&dir, options()).unwrap();
-    log.append(&entries(1..9, 1)).unwrap();
-    let voters = conf_state(&[1]);
-    let data = vec![7; 6 << 20];
-
-    // The thread that frees files ends when it has no work. The second round checks that it starts
-    // again.
-    for index in [1, 3] {
-        log.create_snapshot(index, &voters, &data).unwrap();
-        let path = dir
-            .path()
-            .join("snapshots")
-            .join(snapshot_files(dir.path()).remove(0));
-        let file = std::fs::File::open(path).unwrap();
-        let mut reader = log.open_snapshot().unwrap().unwrap();
-        let mut read = Vec::new();
-
-        log.create_snapshot(index + 1, &voters, b"").unwrap();
-        reader.read_to_end(&mut read).unwrap();
-        assert!(read == data);
-
-        // The store truncates the file in steps of 1 MiB, until less than one step is left.
-        drop(reader);
-        until_blocking("the last part", || {
-            (file.metadata().unwrap().len() < 1 << 20).then_some(())
-        });
-    }
-}
-
 /// A log of at most 4 MiB slides through memtables of 2 MiB, while the application's writes keep
 /// RocksDB compacting. In 101 of 120 rounds, the log may use at most twice its size plus eight
 /// memtables.
@@ -603,45 +568,6 @@ fn space_of_2_gib_returns_with_default_sizes() {
         let took = start.elapsed();
         eprintln!("{groups} groups, destroyed: {is_destroyed}: {left} MiB after {took:?}");
     }
-}
-
-/// One compaction frees 32 SST files, but the deleter, which truncates deleted files in steps, can
-/// queue only 16. Each file must still be truncated, because freeing all its space at once could
-/// delay the syncs of the WAL.
-#[test]
-fn large_compaction_frees_each_sst_file_part_by_part() {
-    let dir = scratch().unwrap();
-    let group = RaftMachineStorage::create(&dir, unsynced()).unwrap();
-    for _ in 0..32 {
-        append_mib(&group, 2);
-        group.store().seal_segment().unwrap();
-    }
-    settle(group.store());
-
-    // Open the files with the entries, so that their lengths stay visible after their deletion.
-    let large = tables(&database_dir(dir.path()))
-        .into_iter()
-        .filter(|(_, len)| *len > 2 << 20);
-    let files = Vec::from_iter(large.map(|(path, _)| std::fs::File::open(path).unwrap()));
-    assert_eq!(files.len(), 32);
-
-    // The locks hold the deleter back, as a slow disk would.
-    files.iter().for_each(|file| file.lock_shared().unwrap());
-    compact_keeping(&group, 0);
-
-    // The store delays further drops once 8 files are queued. Wait until it is past that point.
-    until_blocking("drops", || {
-        (group.store().stats().segments_dropped >= 9).then_some(())
-    });
-
-    // The deleter leaves less than its step of 1 MiB. A file that it has missed would keep 2 MiB.
-    files.iter().for_each(|file| file.unlock().unwrap());
-    until_blocking("each file shrinks", || {
-        files
-            .iter()
-            .all(|file| file.metadata().unwrap().len() < 1 << 20)
-            .then_some(())
-    });
 }
 
 /// A WAL of 3 MiB is recovered with memtables of 256 KiB, as can happen when a tool opens a store

@@ -18,6 +18,7 @@ mod copies;
 mod corruption;
 mod crash;
 mod crash_groups;
+mod deleted_files;
 mod disk_full;
 mod disk_snapshot;
 mod disk_space;

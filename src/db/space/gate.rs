@@ -139,7 +139,7 @@ impl SnapshotSpace for Gate {
             return;
         }
 
-        // Keep a large file open across its deletion, so that the deleter can free it in parts.
+        // Keep a large file open across its deletion, so that the deleter can free it later.
         let deletion = Deletion::prepare(path);
         remove_or_warn(path);
         self.deleter.add(deletion);

@@ -35,7 +35,7 @@ pub(crate) fn drop_sst(db: &Own, sst: &EntrySst) -> Result<bool> {
     // that space.
     parts.space.release_reserve_for(METADATA_BYTES / 4)?;
 
-    // Keep a large file open across the drop, so that the deleter can free it in parts.
+    // Keep a large file open across the drop, so that the deleter can free it later.
     let deletion = Deletion::prepare(&parts.families.path_of(file));
 
     // Sync once before taking the lock, so that the sync which blocks the writers is short.
