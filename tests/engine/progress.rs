@@ -231,6 +231,41 @@ fn no_record_overrides_a_later_write_of_a_state() {
     }
 }
 
+/// The group votes, gets the entry of its new leader, commits it, and goes on in that term.
+#[test]
+fn election_of_one_group_unpacks_no_group() {
+    let dir = scratch().unwrap();
+    let groups = Vec::from_iter(1..=100);
+    let store = create(dir.path(), unsynced(), &groups);
+    (0..2).for_each(|_| advance(&store, &groups));
+    let group = store.group(1).unwrap();
+
+    let steps = [
+        (TERM + 1, 4..4, 2),
+        (TERM + 1, 4..5, 2),
+        (TERM + 1, 5..5, 4),
+        (TERM + 1, 5..7, 4),
+        // A vote comes with a commit index, and then an entry replaces the last one.
+        (TERM + 2, 7..7, 5),
+        (TERM + 2, 6..7, 5),
+    ];
+    for (term, indexes, commit) in steps {
+        let before = store.stats().wal_bytes;
+        let appended = entries(indexes, term);
+        let state = hard_state(term, 1, commit);
+        let batch = group.batch().append(&appended).set_hard_state(&state);
+        batch.write().unwrap();
+
+        let written_bytes = store.stats().wal_bytes - before;
+        assert!(written_bytes < 1000, "{written_bytes} in term {term}");
+        assert_survives_a_kill(&store, &dir);
+    }
+
+    store.seal_segment().unwrap();
+    assert_keys(store.raw_database(), &groups[1..], 3);
+    assert_survives_a_kill(&store, &dir);
+}
+
 /// The writes have no entries, and their progress records are far smaller than the states. The
 /// store must still unpack them before that takes more than a memtable.
 #[test]

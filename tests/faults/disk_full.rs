@@ -7,6 +7,7 @@
 //! `RAFT_ROCKS_FULL_ROUNDS` sets the number of rounds per file system (1), and `RAFT_ROCKS_SEED`
 //! repeats a run. Needs root, loop devices, ext4, and btrfs for quotas.
 
+mod progress;
 mod released_fixtures;
 
 use std::os::unix::fs::MetadataExt;

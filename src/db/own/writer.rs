@@ -87,16 +87,11 @@ impl SegmentWriter {
     /// The records stay if the disk may lack the space, because a failed write poisons the store.
     #[cold]
     fn unpack_progress(&self, writer: &mut Writer<'_>) -> Result<bool> {
-        let Some(bytes) = self.segments.states.loaded.lock().unpacked_bytes() else {
-            return Ok(false);
-        };
-        // The bytes count twice, for the WAL and for the flush.
-        let dirs = [&*self.files.dir, self.segments.families.path()];
-        if dirs
-            .map(free_bytes)
-            .iter()
-            .any(|free| *free < 2 * bytes + METADATA_BYTES)
-        {
+        let states = self.segments.states.loaded.lock();
+        let has_records = states.has_progress_records();
+        let bytes = states.unpacking_bytes();
+        drop(states);
+        if !has_records || !self.can_unpack(bytes) {
             return Ok(false);
         }
 
@@ -105,6 +100,15 @@ impl SegmentWriter {
         let no_batches: &[EncodedBatch] = &[];
         self.write_or_reload(writer, no_batches, Unpack::Now)?;
         Ok(true)
+    }
+
+    /// Returns whether the disks have space for an unpacking of this size.
+    #[cold]
+    fn can_unpack(&self, bytes: u64) -> bool {
+        // The bytes count twice, for the WAL and for the flush.
+        let needed_bytes = 2 * bytes + METADATA_BYTES;
+        let dirs = [&*self.files.dir, self.segments.families.path()];
+        dirs.into_iter().all(|dir| free_bytes(dir) >= needed_bytes)
     }
 
     /// Durably brings the keys of all states up to date, unless the disk lacks the space.
@@ -149,8 +153,9 @@ impl SegmentWriter {
         let Segments {
             states, families, ..
         } = &*self.segments;
+        let can_unpack = |bytes| self.can_unpack(bytes);
         let later_bytes = states
-            .update(families, batches, unpack, &mut joined)
+            .update(families, batches, unpack, can_unpack, &mut joined)
             .map_err(|e| self.wal.fail(e))?;
         if joined.bytes().len() == HEADER_LEN {
             return Ok(());

@@ -7,6 +7,7 @@
 //! *progress record* for all groups of such a write takes the place of these puts. To *unpack*
 //! these records is to put the states that they have changed, and to delete them all, in one write.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use parking_lot::Mutex;
@@ -31,8 +32,12 @@ const UNPACKED_GROUP_BYTES: u64 = 450;
 ///    loses nothing, because RocksDB keeps a WAL until all families have flushed its writes.
 /// 2. `loaded` has the stored states with the progress records applied in their order. Like the
 ///    segment map, it changes just before RocksDB gets the write, and is read again if that fails.
-/// 3. A progress record is newer than the three states of each group that it names. A write that
-///    puts or deletes one of those therefore unpacks the records.
+/// 3. The indexes of a group never descend from its key of the last index through the progress
+///    records, and the last of these has the present ones. A vote or an entry of a new term can
+///    keep that order. A write that lowers an index or deletes the group *outdates* the records,
+///    and unpacks them.
+/// 4. A write unpacks other groups than its own only if the disks have the space, because a failed
+///    write poisons the store. Otherwise one new record has their progress, in a few bytes each.
 pub(crate) struct States {
     /// The bytes that begin a put into the family of the states.
     pub(crate) put_tag: PutTag,
@@ -111,14 +116,22 @@ impl GroupRecords {
 
     /// Returns the group's two indexes, unless their record is missing or corrupt.
     fn newest_progress(&self, group: u64) -> Option<Progress> {
-        self.progress.or_else(|| {
-            let last = record::decode_meta::<LastIndex>(group, self.stored(Meta::LastIndex)?);
-            last.ok().map(|last| Progress {
-                last_index: last.last_index,
-                commit: last.commit,
-            })
-        })
+        self.progress.or_else(|| self.stored_progress(group))
     }
+
+    /// Returns the two indexes before all progress records.
+    fn stored_progress(&self, group: u64) -> Option<Progress> {
+        progress_in(group, self.stored(Meta::LastIndex)?)
+    }
+}
+
+/// Returns the two indexes in the record of a last index, unless it is corrupt.
+fn progress_in(group: u64, record: &[u8]) -> Option<Progress> {
+    let last = record::decode_meta::<LastIndex>(group, record).ok()?;
+    Some(Progress {
+        last_index: last.last_index,
+        commit: last.commit,
+    })
 }
 
 /// # Reads
@@ -134,10 +147,13 @@ impl StateRecords {
         self.groups.get(&group)?.get(group, meta)
     }
 
-    /// Returns an upper bound of the size of the unpacking, or `None` without progress records.
-    pub(crate) fn unpacked_bytes(&self) -> Option<u64> {
-        let bytes = self.packed_groups.len() as u64 * UNPACKED_GROUP_BYTES;
-        (!self.packed.is_empty()).then_some(bytes)
+    pub(crate) fn has_progress_records(&self) -> bool {
+        !self.packed.is_empty()
+    }
+
+    /// Returns an upper bound of the size of the unpacking of all groups.
+    pub(crate) fn unpacking_bytes(&self) -> u64 {
+        self.packed_groups.len() as u64 * UNPACKED_GROUP_BYTES
     }
 }
 
@@ -214,9 +230,15 @@ impl StateRecords {
     /// Forgets the progress records, and returns the groups whose states they have changed. The
     /// caller's next write must put these states and delete the records.
     pub(crate) fn merge_progress(&mut self) -> Vec<u64> {
+        self.merge_progress_of(|_| true)
+    }
+
+    /// Like [`merge_progress`](Self::merge_progress), for the selected groups. The caller's next
+    /// write must also have a new progress record for the others.
+    fn merge_progress_of(&mut self, is_selected: impl Fn(u64) -> bool) -> Vec<u64> {
         self.packed.start = self.packed.end;
 
-        let groups = std::mem::take(&mut self.packed_groups);
+        let groups = Vec::from_iter(self.packed_groups.extract_if(.., |id| is_selected(*id)));
         for group in &groups {
             if let Some(records) = self.groups.get_mut(group) {
                 records.merge_progress(*group);
@@ -228,23 +250,25 @@ impl StateRecords {
 
 impl States {
     /// Applies the batches of a write to the copy in memory. Adds the record of their progress to
-    /// `out`, or else the unpacking of all progress. Returns by how many bytes a later unpacking
-    /// has grown.
+    /// `out`, and any unpacking. Returns by how many bytes a later unpacking has grown.
     ///
-    /// The caller has the `Writer`, and must write `out` next (invariant 2).
+    /// `can_unpack` returns whether the disks have space for an unpacking of that many bytes. The
+    /// caller has the `Writer`, and must write `out` next (invariant 2).
     #[inline]
     pub(crate) fn update<'a>(
         &self,
         families: &Families,
         batches: impl Iterator<Item = &'a EncodedBatch>,
-        mut unpack: Unpack,
+        unpack: Unpack,
+        can_unpack: impl FnOnce(u64) -> bool,
         out: &mut BatchJoiner<'_>,
     ) -> Result<u64> {
         let loaded = &mut *self.loaded.lock();
-        let groups_before = loaded.packed_groups.len();
+        let bytes_before = loaded.unpacking_bytes();
         let Range { start, end: number } = loaded.packed;
         loaded.encoder.begin(number - start);
 
+        let mut outdated = BTreeSet::new();
         for (group, change) in batches.flat_map(EncodedBatch::states) {
             match change {
                 StateChange::Advance(progress) => {
@@ -252,29 +276,82 @@ impl States {
                     loaded.encoder.push(group, progress);
                 }
                 StateChange::Set(meta, record) => {
-                    if loaded.set(group, meta, record) {
-                        unpack = Unpack::Now;
+                    if !self.set_below_progress(loaded, group, meta, record, out)
+                        && loaded.set(group, meta, record)
+                    {
+                        outdated.insert(group);
                     }
                 }
             }
         }
 
-        if unpack == Unpack::Now {
-            return self.unpack(families, loaded, out).map(|()| 0);
+        if unpack == Unpack::Now || !outdated.is_empty() {
+            let unpacks_all = unpack == Unpack::Now || can_unpack(loaded.unpacking_bytes());
+            let is_selected = |group| unpacks_all || outdated.contains(&group);
+            self.unpack(families, loaded, is_selected, out)?;
         }
+
         if let Some(record) = loaded.encoder.finish(number) {
             out.put(&self.put_tag.with_key(&keys::progress(number)), record);
             loaded.packed.end += 1;
         }
-        Ok((loaded.packed_groups.len() - groups_before) as u64 * UNPACKED_GROUP_BYTES)
+        Ok(loaded.unpacking_bytes().saturating_sub(bytes_before))
     }
 
-    /// Adds the deletion of all progress records to `out`, and the states that have progressed.
+    /// Follows the put of a state in such a way that the progress records stay valid (invariant 3).
+    /// Returns false without a change if the group has none, or if the put lowers an index.
+    fn set_below_progress(
+        &self,
+        loaded: &mut StateRecords,
+        group: u64,
+        meta: Meta,
+        record: Option<&[u8]>,
+        out: &mut BatchJoiner<'_>,
+    ) -> bool {
+        let (Some(records), Some(record)) = (loaded.groups.get_mut(&group), record) else {
+            return false;
+        };
+        let Some(newest) = records.progress else {
+            return false;
+        };
+
+        // A write puts the last index first, so `newest` has its commit index by now.
+        if meta != Meta::LastIndex {
+            let advanced = record::advanced_state(group, meta, record, newest);
+            let agrees = advanced.is_some_and(|advanced| advanced.bytes() == record);
+            if agrees {
+                records.set(meta, Some(record));
+            }
+            return agrees;
+        }
+
+        // No progress record may lie before the key. The key therefore gets only the new term, by
+        // a second put, and the new indexes go into the progress record of this write.
+        if let Some(next) = progress_in(group, record)
+            && next.follows(newest)
+            && next.commit <= next.last_index
+            && let Some(oldest) = records.stored_progress(group)
+            && let Some(value) = record::advanced_state(group, meta, record, oldest)
+        {
+            let key = self.put_tag.with_key(&keys::meta_buf(group, meta));
+            out.put(&key, value.bytes());
+            records.set(meta, Some(value.bytes()));
+
+            records.progress = Some(next);
+            loaded.encoder.push(group, next);
+            return true;
+        }
+        false
+    }
+
+    /// Adds the deletion of all progress records to `out`, and the states of the selected groups
+    /// that have progressed. Begins the write's progress record again, with the other groups.
     #[cold]
     fn unpack(
         &self,
         families: &Families,
         loaded: &mut StateRecords,
+        is_selected: impl Fn(u64) -> bool,
         out: &mut BatchJoiner<'_>,
     ) -> Result<()> {
         // The numbers go on ascending, so that these ranges never overlap.
@@ -285,12 +362,21 @@ impl States {
             out.append(deletion.data());
         }
 
-        for group in loaded.merge_progress() {
+        for group in loaded.merge_progress_of(is_selected) {
             let records = loaded.groups.get(&group);
             for meta in Progress::STATES {
                 if let Some(record) = records.and_then(|records| records.stored(meta)) {
                     out.put(&self.put_tag.with_key(&keys::meta_buf(group, meta)), record);
                 }
+            }
+        }
+
+        loaded.encoder.begin(0);
+        for group in &loaded.packed_groups {
+            if let Some(records) = loaded.groups.get(group)
+                && let Some(progress) = records.progress
+            {
+                loaded.encoder.push(*group, progress);
             }
         }
         Ok(())
