@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use crate::error::{Error, Result};
 use crate::format::record::{ConfState, FormerMembers};
 
+/// The number of the latest changes whose former members are all stored. Each change writes them
+/// again, so without a limit the written bytes would grow with the square of the changes.
+const RECENT_CHANGES_MAX: usize = 32;
+
 /// The configurations that the store has learnt for the indexes of its log.
 ///
 /// The store cannot derive them from the entries, because an application may reject a change.
@@ -16,8 +20,8 @@ use crate::format::record::{ConfState, FormerMembers};
 ///    are in [`GroupState::unapplied_changes`](super::group_state::GroupState::unapplied_changes).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberHistory {
-    /// The members before the applied changes in the log, by ascending index. They are stored with
-    /// the first index, so that a node can start from data that is behind the applied index.
+    /// The members before the applied changes in the log, by ascending index. With them, a node can
+    /// start from data that is behind the applied index. [Some](Self::to_store) are stored.
     former: Vec<FormerMembers>,
     /// The members that a node has had in this process, from each index up to the next change. They
     /// are `None` after a change that the application has applied without `apply_conf_change`.
@@ -38,12 +42,22 @@ impl MemberHistory {
         MemberHistory { former, observed }
     }
 
-    pub(crate) fn former(&self) -> &[FormerMembers] {
-        &self.former
+    /// Returns the former members that are stored with the first index.
+    ///
+    /// These are the ones before the recent changes, and before the first change of the log and the
+    /// first after the snapshot. Data that is further behind starts before one of these two.
+    pub(crate) fn to_store(&self, snapshot_index: u64) -> impl Iterator<Item = &FormerMembers> {
+        let older_len = self.former.len().saturating_sub(RECENT_CHANGES_MAX);
+        let (older, recent) = self.former.split_at(older_len);
+
+        let covered_len = older.partition_point(|former| former.change <= snapshot_index);
+        let (covered, uncovered) = older.split_at(covered_len);
+        let firsts = [covered.first(), uncovered.first()];
+        firsts.into_iter().flatten().chain(recent)
     }
 
     /// Returns the members before the change at `index`, or else before the nearest earlier change
-    /// for which they are stored.
+    /// for which they are known.
     pub(crate) fn former_up_to(&self, index: u64) -> Option<&FormerMembers> {
         self.former.iter().rfind(|former| former.change <= index)
     }

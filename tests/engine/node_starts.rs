@@ -3,6 +3,7 @@
 mod copies;
 mod identities;
 mod imports;
+mod many_changes;
 mod slips;
 
 use std::sync::Arc;

@@ -9,8 +9,8 @@ use crate::files::random::random_id;
 use crate::format::keys;
 use crate::format::progress::Progress;
 use crate::format::record::{
-    self, AppliedConfState, ConfState, CreationId, FirstIndex, LastIndex, MetaRecord,
-    SnapshotRecord, UncommitIndex,
+    self, AppliedConfState, ConfState, CreationId, FirstIndex, FormerMembers, LastIndex,
+    MetaRecord, SnapshotRecord, UncommitIndex,
 };
 use crate::format::write_batch::{BatchEncoder, StateChange};
 use crate::log::group_state::GroupState;
@@ -36,14 +36,13 @@ pub(super) fn put_state_records(
 
     let has_same_start = next.first_index() == old.first_index()
         && next.terms.truncated_term() == old.terms.truncated_term()
-        && (Arc::ptr_eq(&next.member_history, &old.member_history)
-            || next.member_history.former() == old.member_history.former());
+        && has_same_former_members(old, next);
     if is_new_group || !has_same_start {
         encoder.put(&FirstIndex {
             first_index: next.first_index(),
             truncated_index: next.terms.truncated(),
             truncated_term: next.terms.truncated_term(),
-            former_members: next.member_history.former().to_vec(),
+            former_members: former_members(next).cloned().collect(),
         })?;
     }
 
@@ -76,6 +75,16 @@ pub(super) fn put_state_records(
         Some(record) if next.snapshot.is_some() => encoder.put(record),
         _ => db.delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
     }
+}
+
+fn former_members(state: &GroupState) -> impl Iterator<Item = &FormerMembers> {
+    state.member_history.to_store(state.snapshot_index())
+}
+
+fn has_same_former_members(old: &GroupState, next: &GroupState) -> bool {
+    let is_untouched = Arc::ptr_eq(&next.member_history, &old.member_history)
+        && next.snapshot_index() == old.snapshot_index();
+    is_untouched || former_members(next).eq(former_members(old))
 }
 
 /// Returns the progress of `next`, if it has advanced and the three records that have it are
