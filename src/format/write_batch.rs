@@ -432,6 +432,8 @@ pub(crate) struct BatchJoiner<'a> {
     count: u32,
     /// The number of range deletions in the batch.
     pub range_deletions: u32,
+    /// The further memory that the writer needs to track the deleted ranges of rows.
+    pub tracking_bytes: u64,
     /// Whether the batch deletes or replaces entries in segments.
     pub deletes_entries: bool,
     /// Whether any other raft record is deleted.
@@ -454,6 +456,7 @@ impl<'a> BatchJoiner<'a> {
             uncopied: Some(EMPTY_BATCH),
             count: 0,
             range_deletions: 0,
+            tracking_bytes: 0,
             deletes_entries: false,
             deletes_records: false,
         }

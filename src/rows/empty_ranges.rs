@@ -12,8 +12,8 @@ use rocksdb::Direction;
 
 use super::ranges::{KeyRange, successor};
 
-/// The most memory for the ranges of a family. It holds about 15,000 ranges with short keys.
-const BYTES_MAX: usize = 2 << 20;
+/// The most memory for the cache of a family. It holds about 15,000 ranges with short keys.
+const CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// The approximate memory of a range in addition to its keys.
 const RANGE_OVERHEAD_BYTES: usize = 112;
@@ -56,9 +56,9 @@ impl EmptyRangeCache {
 ///
 /// Invariants:
 /// 1. Each range has at least one key, and no two ranges overlap or touch.
-/// 2. `bytes` is their memory, and is at most [`BYTES_MAX`].
+/// 2. `bytes` is their memory, and is at most `BYTES_MAX`.
 #[derive(Default)]
-pub(crate) struct EmptyRanges {
+pub(crate) struct EmptyRanges<const BYTES_MAX: usize = CACHE_BYTES_MAX> {
     by_start: BTreeMap<Vec<u8>, EmptyRange>,
     bytes: usize,
     /// The number of insertions, which serves as the clock for evictions.
@@ -80,7 +80,12 @@ impl EmptyRange {
     }
 }
 
-impl EmptyRanges {
+impl<const BYTES_MAX: usize> EmptyRanges<BYTES_MAX> {
+    /// Returns the approximate memory of the ranges.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Records that `keys` have no rows.
     pub(crate) fn insert(&mut self, mut keys: KeyRange) {
         if keys.is_empty() {
@@ -203,7 +208,7 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_a_range_in_use_stays() {
         let in_use = KeyRange::new("a".."b");
-        let mut ranges = EmptyRanges::default();
+        let mut ranges: EmptyRanges = EmptyRanges::default();
         ranges.insert(KeyRange::new("c"..));
 
         for number in 0..50_000 {
@@ -212,7 +217,7 @@ mod tests {
             }
             ranges.split_at(format!("c{number:05}").as_bytes());
 
-            assert!(ranges.by_start.len() * RANGE_OVERHEAD_BYTES <= BYTES_MAX);
+            assert!(ranges.by_start.len() * RANGE_OVERHEAD_BYTES <= CACHE_BYTES_MAX);
             assert!(ranges.first_in(&in_use, Direction::Forward).is_some());
         }
     }

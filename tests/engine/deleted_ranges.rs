@@ -168,3 +168,54 @@ fn repeated_range_in_many_writes_causes_no_flush() {
 
     assert_eq!(store.stats().segments_sealed, 0);
 }
+
+/// Returns a key of 200 bytes.
+fn queue_key(queue: u32, number: u32) -> Vec<u8> {
+    [&queue.to_be_bytes()[..], &[0; 192], &number.to_be_bytes()].concat()
+}
+
+/// The writer needs more than 3 MiB to track these queues. A range that it has forgotten would get
+/// another tombstone in each round.
+#[test]
+fn ranges_of_many_queues_get_one_tombstone_each() {
+    let wal_bytes_of = |rounds| {
+        let dir = scratch().unwrap();
+        let store = RaftStore::create(dir.path(), options()).unwrap();
+        let group = store.group(1).unwrap();
+
+        let mut batch = group.batch();
+        for queue in (0..rounds).flat_map(|_| 0..5000) {
+            batch = batch.delete_range(FAMILIES[0], queue_key(queue, 0)..queue_key(queue, 9));
+        }
+        batch.write().unwrap();
+        store.stats().wal_bytes
+    };
+
+    let [once, repeated] = [1, 4].map(wal_bytes_of);
+    assert!(repeated < once / 10 * 11, "{repeated} against {once}");
+}
+
+/// Each put splits a tracked range, which takes more memory than the row. The rows alone fill half
+/// of a memtable.
+#[test]
+fn memory_of_tracked_ranges_counts_towards_the_memtable() {
+    let seals_after = |deletions| {
+        let dir = scratch().unwrap();
+        let options = options().with_memtable_bytes(4 << 20);
+        let store = RaftStore::create(dir.path(), options).unwrap();
+        let group = store.group(1).unwrap();
+
+        for _ in 0..deletions {
+            let batch = group.batch().delete_range(FAMILIES[0], ..[u8::MAX]);
+            batch.write().unwrap();
+        }
+        for queue in 0..7000 {
+            let batch = group.batch().put(FAMILIES[0], queue_key(queue, 0), "");
+            batch.write().unwrap();
+        }
+        store.stats().segments_sealed
+    };
+
+    // The first 64 ranges are not tracked.
+    assert_eq!([64, 65].map(seals_after), [0, 1]);
+}

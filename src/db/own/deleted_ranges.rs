@@ -27,9 +27,13 @@ const RANGE_WEIGHT: u32 = 4;
 
 /// The ranges that were deleted since the last switch of the WAL, by family.
 ///
-/// Invariant: RocksDB has no row in a tracked range once it has the writes so far. That holds
-/// because the holder of the WAL's writer passes every change of rows through
-/// [`add_run`](Self::add_run), in the order of the WAL. It is always safe to forget a range.
+/// Invariants:
+/// 1. RocksDB has no row in a tracked range once it has the writes so far. That holds because the
+///    holder of the WAL's writer passes every change of rows through [`add_run`](Self::add_run),
+///    in the order of the WAL.
+/// 2. The peak of the memory of each family's ranges counts towards the next switch, which frees
+///    it. There is no other limit. To forget a range would be safe, but the tombstones that then
+///    overlap cost far more memory.
 #[derive(Default)]
 pub(crate) struct DeletedRanges(BTreeMap<String, FamilyRanges>);
 
@@ -37,10 +41,19 @@ pub(crate) struct DeletedRanges(BTreeMap<String, FamilyRanges>);
 struct FamilyRanges {
     untracked_count: u32,
     /// The keys that a tracked range has deleted, and that were not put since.
-    empty: EmptyRanges,
+    empty: EmptyRanges<{ usize::MAX }>,
+    /// The memory of `empty` that has counted towards the next switch.
+    counted_bytes: usize,
 }
 
 impl FamilyRanges {
+    /// Returns the memory that has not counted yet, which the caller has to count.
+    fn take_growth(&mut self) -> u64 {
+        let growth = self.empty.bytes().saturating_sub(self.counted_bytes);
+        self.counted_bytes += growth;
+        growth as u64
+    }
+
     /// Records the deletion of `keys`. Returns the parts of them that need a tombstone, or `None`
     /// if the whole range gets one.
     fn delete(&mut self, keys: KeyRange) -> Option<Vec<KeyRange>> {
@@ -93,6 +106,8 @@ impl DeletedRanges {
                 }
             }
         }
+
+        out.tracking_bytes += ranges.take_growth();
         Ok(())
     }
 }

@@ -168,13 +168,14 @@ impl SegmentWriter {
         let len = joined.bytes().len() as u64;
         let BatchJoiner {
             range_deletions,
+            tracking_bytes,
             deletes_entries,
             deletes_records,
             ..
         } = joined;
 
         self.flusher
-            .count_write(&batch, range_deletions, later_bytes);
+            .count_write(&batch, range_deletions, later_bytes + tracking_bytes);
         writer.write(batch, len)?;
         self.files.length.lock().add(switches, len);
 
