@@ -26,7 +26,7 @@ ENGINE_PROST := --package raft-rocks --package raft-rocks-node --package raft-st
 ALL_PROST := $(ENGINE_PROST) --package raft-rocks-grpc
 
 FUZZ_SECONDS ?= 60
-FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end envelope
+FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end export envelope
 CRASH_ROUNDS ?= 160
 POWER_CUTS ?= 1000
 IMAGES ?= 600
@@ -102,7 +102,7 @@ growth: setup ## Times the calls of the store, the node and the openraft adapter
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)
 
-fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops wal manifest sst_end envelope) for FUZZ_SECONDS (60); stops at the first finding
+fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops wal manifest sst_end export envelope) for FUZZ_SECONDS (60); stops at the first finding
 	@scripts/setup fuzz
 	@scripts/fuzz $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
