@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::recent::RecentSpace;
-use super::rule::{BulkWrite, Purpose, needed_bytes};
+use super::rule::{BulkWrite, Purpose, needed_bytes, uncovered_copy_bytes};
 use super::{PermanentReservations, Space};
 
 impl Space {
@@ -17,6 +17,7 @@ impl Space {
 
         RecentSpace {
             proposal_bytes: recent.proposal_bytes.load(Ordering::Relaxed),
+            proposal_drop_bytes: recent.proposal_drop_bytes.load(Ordering::Relaxed),
             application_bytes: recent.application_bytes.load(Ordering::Relaxed),
             capacity_bytes: recent.capacity_bytes.load(Ordering::Relaxed),
         }
@@ -39,15 +40,23 @@ impl Space {
         }
     }
 
-    /// Measures the free space, and records the size from which proposals would be refused.
+    /// Measures the free space, and records the size from which proposals would be refused, and
+    /// its possible drop.
     pub(super) fn update_proposal_bytes(&self, permanent: &PermanentReservations) {
         let gate = &self.gate;
         let purpose = Purpose::Write(BulkWrite::Proposal);
 
+        let has_rows = self.recent.application_bytes.load(Ordering::Relaxed) > 0;
+
         let mut proposal_bytes = u64::MAX;
+        let mut drop_bytes = 0;
         for (disk, copies) in self.disks_of_entries() {
             let unreserved_bytes = disk.unreserved_bytes();
             let sizes = gate.sizes(disk, self.segment_bytes());
+            if has_rows && disk.is_same(&gate.sst_disk) {
+                // The compaction also copies the rows of the flush, which no margin covers.
+                drop_bytes = (uncovered_copy_bytes(sizes) + permanent.unflushed_bytes) / copies;
+            }
 
             let fits = |bytes: u64| {
                 // A large proposal raises the segment size, and with it the margin.
@@ -63,6 +72,8 @@ impl Space {
 
         let recent = &self.recent.proposal_bytes;
         recent.store(proposal_bytes, Ordering::Relaxed);
+        let recent = &self.recent.proposal_drop_bytes;
+        recent.store(drop_bytes, Ordering::Relaxed);
     }
 }
 

@@ -12,6 +12,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 pub struct RecentSpace {
     /// A [proposal](crate::BulkWrite::Proposal) below this size did fit. It is 0 in a poisoned store.
     pub proposal_bytes: u64,
+    /// The most by which `proposal_bytes` drops at once when a flush begins a compaction of the
+    /// application's column families. A leader that keeps entries for a slow follower should give
+    /// them up while this much is still left.
+    pub proposal_drop_bytes: u64,
     /// The size of the current SST files of the application's column families.
     pub application_bytes: u64,
     /// [`DiskUsage::capacity_bytes`](crate::DiskUsage::capacity_bytes). The store updates it only
@@ -22,6 +26,7 @@ pub struct RecentSpace {
 /// The fields of [`RecentSpace`], each of which is updated by itself.
 pub(super) struct Recent {
     pub proposal_bytes: AtomicU64,
+    pub proposal_drop_bytes: AtomicU64,
     pub application_bytes: AtomicU64,
     pub capacity_bytes: AtomicU64,
     /// Whether anybody has asked for the results. Otherwise no files are listed for them.
@@ -32,6 +37,7 @@ impl Default for Recent {
     fn default() -> Self {
         Recent {
             proposal_bytes: AtomicU64::new(0),
+            proposal_drop_bytes: AtomicU64::new(0),
             application_bytes: AtomicU64::new(0),
             capacity_bytes: AtomicU64::new(u64::MAX),
             is_in_use: AtomicBool::new(false),

@@ -94,6 +94,25 @@ pub(crate) fn needed_bytes(purpose: Purpose, bytes: u64, reserved: u64, sizes: S
     (reserved + margin + METADATA_BYTES).saturating_add(bytes)
 }
 
+/// Returns the space that entries lose when a compaction of the application's families begins. Its
+/// output moves from the margin to a reservation, but a snapshot still needs the same margin.
+pub(crate) fn uncovered_copy_bytes(sizes: Sizes) -> u64 {
+    let needed = |reserved, sizes| {
+        let entry_bytes = 0;
+        needed_bytes(
+            Purpose::Write(BulkWrite::Entries),
+            entry_bytes,
+            reserved,
+            sizes,
+        )
+    };
+    let without_copy = Sizes {
+        application_copy: 0,
+        ..sizes
+    };
+    needed(sizes.application_copy, without_copy) - needed(0, sizes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::BulkWrite::{Entries, Proposal, Snapshot};

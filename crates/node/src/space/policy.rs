@@ -193,15 +193,38 @@ impl CompactionPolicy {
     /// Returns the size of a proposal that has to fit while entries are kept only for nonessential
     /// members, or `None` if there are no such entries. The size grows with these entries, so the
     /// more a member costs, the earlier it is given up.
-    pub(crate) fn lookahead_bytes(&self) -> Option<u64> {
-        let bytes_from =
-            |index: Option<u64>| index.map_or(0, |index| self.retention.bytes_from(index));
-        let dispensable_bytes =
-            bytes_from(self.needed.by_any) - bytes_from(self.needed.by_essential);
+    ///
+    /// A flush can take the space for `drop_bytes` of proposals at once. That counts up to the
+    /// space of these entries, so a member that has only begun to lag can finish its snapshot.
+    pub(crate) fn lookahead_bytes(&self, drop_bytes: u64) -> Option<u64> {
+        let dispensable_bytes = self.dispensable_bytes();
         if dispensable_bytes == 0 {
             return None;
         }
-        Some(dispensable_bytes / LOOKAHEAD_DIVISOR)
+
+        // A proposal needs twice its size, for the WAL and for an SST file.
+        let freed_proposal_bytes = dispensable_bytes / 2;
+        Some(dispensable_bytes / LOOKAHEAD_DIVISOR + drop_bytes.min(freed_proposal_bytes))
+    }
+
+    /// Returns the first step after a refusal of the [lookahead](Self::lookahead_bytes).
+    ///
+    /// Entries that exceed the state and are most of the log go at once. The earlier steps would
+    /// mostly wait for the store, which under a load frees just enough to end each series, until
+    /// the disk is too full for the time that the last step takes.
+    pub(crate) fn first_step_ahead(&self, state_bytes: u64) -> Step {
+        if self.dispensable_bytes() >= state_bytes.max(self.retention.bytes() / 2) {
+            Step::All
+        } else {
+            Step::Half
+        }
+    }
+
+    /// Returns the size of the entries that only nonessential members need.
+    fn dispensable_bytes(&self) -> u64 {
+        let bytes_from =
+            |index: Option<u64>| index.map_or(0, |index| self.retention.bytes_from(index));
+        bytes_from(self.needed.by_any) - bytes_from(self.needed.by_essential)
     }
 }
 

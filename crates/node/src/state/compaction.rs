@@ -17,6 +17,7 @@ use crate::machine::applier::snapshot_metadata;
 use crate::replication::followers::Followers;
 use crate::snapshot::producer::EndedJob;
 use crate::space::policy::{Compaction, Facts};
+use crate::space::reclaim::Step;
 
 impl<M: StateMachine> AppliedState<M> {
     /// Creates a snapshot if a follower, a backup or the application needs one, and compacts the
@@ -100,10 +101,21 @@ impl<M: StateMachine> AppliedState<M> {
     /// # Errors
     /// [`ErrorKind::StorageFull`] if the write does not fit, and the errors of a compaction.
     pub(crate) fn check_space_or_reclaim(&mut self, write: BulkWrite, bytes: u64) -> Result<()> {
+        self.check_space_or_step(write, bytes, Step::Half)
+    }
+
+    /// Like [`check_space_or_reclaim`](Self::check_space_or_reclaim), with the step that begins a
+    /// series.
+    fn check_space_or_step(
+        &mut self,
+        write: BulkWrite,
+        bytes: u64,
+        first_step: Step,
+    ) -> Result<()> {
         let store = self.storage.store();
         let space_check = store.check_space(write, bytes).map_err(Error::from);
         if is_storage_full(&space_check)
-            && let Some(step) = self.reclaim.record_refusal()
+            && let Some(step) = self.reclaim.record_refusal(first_step)
         {
             self.compact(self.policy.first_index_after(step, self.index))?;
             self.reclaim
@@ -117,7 +129,8 @@ impl<M: StateMachine> AppliedState<M> {
     /// and that no majority needs. The space of a compaction takes a while to return, and such a
     /// member must not hold up the group.
     pub(crate) fn reclaim_ahead(&mut self) -> Result<()> {
-        let Some(bytes) = self.policy.lookahead_bytes() else {
+        let drop_bytes = self.storage.store().recent_space().proposal_drop_bytes;
+        let Some(bytes) = self.policy.lookahead_bytes(drop_bytes) else {
             return Ok(());
         };
         if self.is_known_to_fit(bytes) {
@@ -125,7 +138,8 @@ impl<M: StateMachine> AppliedState<M> {
         }
 
         // Check the space for an imagined proposal, whose refusal is no error.
-        match self.check_space_or_reclaim(BulkWrite::Proposal, bytes) {
+        let first_step = self.policy.first_step_ahead(self.applier.size.bytes);
+        match self.check_space_or_step(BulkWrite::Proposal, bytes, first_step) {
             Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
             result => result,
         }

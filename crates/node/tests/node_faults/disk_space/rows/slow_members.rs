@@ -120,6 +120,68 @@ fn slow_learner_is_given_up_before_a_write_is_refused() {
     });
 }
 
+/// Writes a state, begins its transfer to a slow learner, and overwrites `rounds` times 100 MiB of
+/// it. Returns the index of the first entry that the learner needs, after the store has freed all
+/// that it can.
+fn outrun_learner(service: &mut Service, state_bytes: u64, rounds: u64) -> u64 {
+    service.write(state_bytes);
+    service.group.node(1).compact_all().unwrap();
+    add_learner(service, 2, 1);
+    service.run_until("the transfer", |group| group.snapshot_bytes > 0);
+
+    let needed_index = service.group.node(1).status().last_index + 1;
+    (0..rounds).for_each(|_| service.write(mib(100)));
+
+    let store = service.group.node(1).storage().store().clone();
+    store.seal_segment().unwrap();
+    store.compact_family(FAMILY).unwrap();
+    let reclaim = store.reclaim();
+    until_blocking("the reclaimer", || reclaim.is_finished().then_some(()));
+    needed_index
+}
+
+/// Another program leaves enough space, and then less than the next compaction of the rows would
+/// reserve.
+#[test]
+fn slow_learner_is_given_up_unless_a_compaction_of_the_rows_fits_too() {
+    on_disks_of(mib(2048), 1, |service, disk| {
+        let needed_index = outrun_learner(service, mib(200), 1);
+        let store = service.group.node(1).storage().store().clone();
+
+        for (space_mib, is_kept) in [(200, true), (30, false)] {
+            leave_space_for_proposals(service, disk, mib(space_mib));
+            for _ in 0..2 * ELECTION_TICKS {
+                service.group.tick();
+                settle(&store);
+                store.wait_for_reclaiming();
+                assert!(!service.group.node(1).status().is_disk_full);
+            }
+
+            let first_index = service.group.node(1).status().first_index;
+            assert_eq!(first_index <= needed_index, is_kept, "{space_mib} MiB");
+        }
+    });
+}
+
+/// The store's reclaimer stands still, so a leader that waits for it keeps the entries.
+#[test]
+fn slow_learner_is_given_up_at_once_if_its_entries_exceed_the_state() {
+    on_disks_of(mib(2048), 1, |service, disk| {
+        let needed_index = outrun_learner(service, mib(100), 3);
+        service.group.wait_seconds(2);
+        assert!(service.group.node(1).status().first_index <= needed_index);
+
+        leave_space_for_proposals(service, disk, mib(30));
+        let store = service.group.node(1).storage().store().clone();
+        let _paused = store.pause_reclaiming();
+        for _ in 0..ELECTION_TICKS {
+            service.group.tick();
+        }
+
+        assert!(service.group.node(1).status().first_index > needed_index);
+    });
+}
+
 /// Writes a state, and stops node 3 for so long that the leader gives it up. Returns the index of
 /// the first entry that it misses.
 fn stop_third_node(service: &mut Service, state_bytes: u64) -> u64 {
