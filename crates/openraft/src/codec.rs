@@ -13,6 +13,9 @@ use crate::error::{Error, Result};
 
 /// An encoding of entries of type `T`, for `LogStorage::with_codec`.
 ///
+/// The storage [refuses](crate#limits) an entry whose numbers change. For floats, `serde_json`
+/// therefore needs its feature `float_roundtrip`.
+///
 /// ```
 /// use std::io;
 ///

@@ -89,25 +89,43 @@ pub(crate) fn encode_entry<T: Types>(
     Ok(encoded)
 }
 
-/// The bytes of a value that its codec can read again with all its fields.
+/// The bytes of a value that its codec can read again without a harmful change.
 struct Readable {
     bytes: Vec<u8>,
     keeps_shape: bool,
 }
 
-/// Encodes a value, and checks that it can be decoded with all its fields. An acknowledged value
-/// would otherwise prevent every later start, or be applied as another command.
+/// Encodes a value, and checks that it returns with its fields, type names and numbers. An
+/// acknowledged value would otherwise prevent every later start, or be applied as another command.
 fn round_trip<T: Serialize + 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<Readable> {
     let bytes = codec.encode(value)?;
     let read = codec.decode(&bytes)?;
 
     let keeps_shape = Shape::of(value) == Shape::of(&read);
-    if !keeps_shape && let Some(field) = lost_field(value, &read) {
+    if !keeps_shape && let Some(change) = harmful_change(value, &read) {
         return Err(io::Error::other(format!(
-            "it returns without its field {field:?}, as when an earlier untagged variant fits it"
+            "{change}, as when an earlier untagged variant fits it"
         )));
     }
     Ok(Readable { bytes, keeps_shape })
+}
+
+/// Describes a difference that makes `read` another command than `written`.
+fn harmful_change<T: Serialize>(written: &T, read: &T) -> Option<String> {
+    if let Some(field) = lost_field(written, read) {
+        return Some(format!("it returns without its field {field:?}"));
+    }
+
+    let before = Shape::counts_of(written)?;
+    let after = Shape::counts_of(read)?;
+    if let Some(change) = before.changed_name(&after) {
+        return Some(change);
+    }
+
+    // A type that writes a nonce or its age has other numbers each time, whatever the codec does.
+    let change = before.changed_number(&after)?;
+    let is_repeatable = Shape::counts_of(written)? == before;
+    is_repeatable.then_some(change)
 }
 
 /// Returns the packed bytes of an entry, if it gains from packing and keeps its structure.
@@ -119,7 +137,7 @@ fn pack<T: Serialize + DeserializeOwned>(entry: &T) -> Option<Vec<u8>> {
 }
 
 /// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
-/// the first that keeps its fields. A refusal would stop each leader to which a client sends this
+/// the first that does it no harm. A refusal would stop each leader to which a client sends this
 /// command.
 fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
     entry: &T,

@@ -114,12 +114,16 @@
 //! # Limits
 //!
 //! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the
-//!   first codec that reads an entry back with the same structure. An entry that returns with all
-//!   its fields, but as another untagged variant, is still stored. That case and the use of
-//!   postcard each log one warning per process. The comparison does not see differences that
-//!   `Serialize` hides, such as skipped fields.
+//!   first codec that reads an entry back with the same structure. The use of postcard logs one
+//!   warning per process.
 //! - With any codec, [`append`] refuses an entry that cannot be read again, or that returns without
-//!   one of its fields. openraft then stops the node: check all variants of your type in a test.
+//!   one of its fields, under another type name or with another numeric value. openraft then stops
+//!   the node: check all variants of your type in a test. Another width of a number and another
+//!   order of a set are harmless. Other changes, such as an added field, are stored, and the
+//!   default codec warns of them once per process.
+//! - The comparison sees only what `Serialize` shows, and neither text nor bytes. Untagged variants
+//!   that serialize identically, such as `Add { amount: u64 }` and `Remove { amount: u64 }`, cannot
+//!   be told apart, and return as the first one. Give such an enum a tag.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node
 //!   stops in between, and the leader does not send the snapshot again, replace the node by one
 //!   with a new id. Deleting its data under the old id would lose its vote.
@@ -140,6 +144,7 @@ compile_error!(
     "no version of openraft is selected; enable the feature openraft-0-9 or openraft-0-10"
 );
 
+mod changes;
 mod codec;
 mod conversion;
 mod copy;

@@ -1,15 +1,18 @@
-//! Compares the structure of values that do not implement `PartialEq`.
+//! Compares values that do not implement `PartialEq`.
 //!
-//! Codecs keep numbers and text, but can lose a `Some` or select another untagged variant.
+//! Codecs keep text, but can lose a `Some`, or select another untagged variant and round a number
+//! for it.
 
 use std::fmt::Error;
 
 use serde::Serialize;
 use serde::ser::{self, Serializer};
 
-/// The sum of the hashes of the kinds and names of a value's parts. A sum does not depend on the
-/// order of a hash map or set.
-#[derive(Default, PartialEq)]
+use crate::changes::{Counts, Number, TypeName};
+
+/// The sum of the hashes of the kinds, names and numbers of a value's parts. A sum does not depend
+/// on the order of a hash map or set. A number counts with its value, whatever its width.
+#[derive(Default)]
 pub(crate) struct Shape {
     sum: u64,
     /// The number of `u8`, such as the elements of a `Vec<u8>`.
@@ -19,6 +22,16 @@ pub(crate) struct Shape {
     /// Whether the present part is in the key of a map. Text counts as a name there, because the
     /// fields of a flattened struct are such keys.
     is_in_key: bool,
+    /// Whether the present part is an element of a sequence.
+    is_element: bool,
+    /// The parts one by one. They take memory, so only [`Shape::counts_of`] collects them.
+    counts: Option<Counts>,
+}
+
+impl PartialEq for Shape {
+    fn eq(&self, other: &Shape) -> bool {
+        self.sum == other.sum
+    }
 }
 
 impl Shape {
@@ -29,10 +42,76 @@ impl Shape {
         Some(shape)
     }
 
+    /// Returns the type names and numbers of a value, or `None` if it cannot be serialized.
+    pub(crate) fn counts_of(value: &impl Serialize) -> Option<Counts> {
+        let mut shape = Shape {
+            counts: Some(Counts::default()),
+            ..Shape::default()
+        };
+        value.serialize(&mut shape).ok()?;
+        shape.counts
+    }
+
     #[inline]
     fn add(&mut self, hash: u64) {
         self.sum = self.sum.wrapping_add(hash);
     }
+
+    fn add_name(&mut self, name: &'static str, variant: Option<&'static str>) {
+        self.add(mix(hash(name) ^ mix(variant.map_or(0, hash))));
+        if let Some(counts) = &mut self.counts {
+            *counts.names.entry(TypeName(name, variant)).or_default() += 1;
+        }
+    }
+
+    fn add_leaf(&mut self) {
+        if let Some(counts) = &mut self.counts
+            && !self.is_in_key
+        {
+            counts.leaves += 1;
+        }
+    }
+
+    #[inline]
+    fn add_number(&mut self, mut number: Number) {
+        if let Number::Integer {
+            is_negative: false,
+            magnitude: 0..=255,
+        } = number
+            && self.is_element
+        {
+            number = Number::Byte;
+        }
+
+        self.add(match number {
+            Number::Integer {
+                is_negative,
+                magnitude,
+            } => {
+                let high = mix((magnitude >> 64) as u64 ^ mix(u64::from(is_negative)));
+                mix(magnitude as u64 ^ high)
+            }
+            Number::Float(bits) => mix(bits),
+            Number::Byte => BYTE,
+        });
+
+        if let Some(counts) = &mut self.counts {
+            *counts.numbers.entry(number).or_default() += 1;
+            self.add_leaf();
+        }
+    }
+}
+
+/// The hash of [`Number::Byte`].
+const BYTE: u64 = hash("byte");
+
+/// Returns a step of SplitMix64. Without it, 1 and 4 would have the same sum as 2 and 3.
+#[inline]
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
 }
 
 /// Returns the FNV-1a hash of a text. The function is `const`, so that method names are hashed at
@@ -47,15 +126,26 @@ const fn hash(text: &str) -> u64 {
     hash
 }
 
-/// Defines methods of a `Serializer`. Each adds to the shape the hash of its own name, and those of
-/// the arguments that are listed in brackets.
+/// Defines methods of a `Serializer`. Each adds to the shape the hash of its own name, and then runs
+/// its block.
 macro_rules! parts {
-    ($this:ident -> $output:ty = $result:expr; $($method:ident($($argument:tt)*) $([$($name:ident),*])?)*) => {$(
+    ($this:ident -> $output:ty = $result:expr; $($method:ident($($argument:tt)*) $body:block)*) => {$(
         #[inline]
         fn $method($this, $($argument)*) -> Result<$output, Error> {
             $this.add(const { hash(stringify!($method)) });
-            $($($this.add(hash($name));)*)?
+            $body
             Ok($result)
+        }
+    )*};
+}
+
+/// Defines the methods of a `Serializer` for numbers, each with the widest type of its kind.
+macro_rules! numbers {
+    ($($method:ident($kind:ty as $widest:ty))*) => {$(
+        #[inline]
+        fn $method(self, value: $kind) -> Result<(), Error> {
+            self.add_number(<$widest>::from(value).into());
+            Ok(())
         }
     )*};
 }
@@ -71,47 +161,68 @@ impl Serializer for &mut Shape {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
+    numbers! {
+        serialize_i8(i8 as i128) serialize_i16(i16 as i128) serialize_i32(i32 as i128)
+        serialize_i64(i64 as i128) serialize_i128(i128 as i128)
+        serialize_u16(u16 as u128) serialize_u32(u32 as u128) serialize_u64(u64 as u128)
+        serialize_u128(u128 as u128)
+        serialize_f32(f32 as f64) serialize_f64(f64 as f64)
+    }
+
     parts! { self -> () = ();
-        serialize_i8(_: i8) serialize_i16(_: i16) serialize_i32(_: i32) serialize_i64(_: i64)
-        serialize_u16(_: u16) serialize_u32(_: u32) serialize_u64(_: u64)
-        serialize_i128(_: i128) serialize_u128(_: u128) serialize_f32(_: f32) serialize_f64(_: f64)
-        serialize_bool(_: bool) serialize_char(_: char)
-        serialize_none() serialize_unit()
-        serialize_unit_struct(name: &'static str) [name]
-        serialize_unit_variant(name: &'static str, _: u32, variant: &'static str) [name, variant]
+        serialize_none() {}
+        serialize_unit() {}
+        serialize_bool(_: bool) { self.add_leaf() }
+        serialize_char(_: char) { self.add_leaf() }
+        serialize_bytes(bytes: &[u8]) {
+            self.bytes_in_strings += bytes.len();
+            self.add_leaf();
+        }
+        serialize_str(text: &str) {
+            if self.is_in_key {
+                self.add(hash(text));
+            }
+            self.add_leaf();
+        }
+        serialize_unit_struct(name: &'static str) {
+            self.add_name(name, None);
+            self.add_leaf();
+        }
+        serialize_unit_variant(name: &'static str, _: u32, variant: &'static str) {
+            self.add_name(name, Some(variant));
+            self.add_leaf();
+        }
     }
 
     parts! { self -> Self = self;
-        serialize_seq(_: Option<usize>) serialize_map(_: Option<usize>) serialize_tuple(_: usize)
-        serialize_struct(name: &'static str, _: usize) [name]
-        serialize_tuple_struct(name: &'static str, _: usize) [name]
-        serialize_tuple_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
-        serialize_struct_variant(name: &'static str, _: u32, variant: &'static str, _: usize) [name, variant]
+        serialize_seq(_: Option<usize>) {}
+        serialize_map(_: Option<usize>) {}
+        serialize_tuple(_: usize) {}
+        serialize_struct(name: &'static str, _: usize) { self.add_name(name, None) }
+        serialize_tuple_struct(name: &'static str, _: usize) { self.add_name(name, None) }
+        serialize_tuple_variant(name: &'static str, _: u32, variant: &'static str, _: usize) {
+            self.add_name(name, Some(variant));
+        }
+        serialize_struct_variant(name: &'static str, _: u32, variant: &'static str, _: usize) {
+            self.add_name(name, Some(variant));
+        }
     }
 
     #[inline]
-    fn serialize_u8(self, _: u8) -> Result<(), Error> {
-        self.add(const { hash("serialize_u8") });
+    fn serialize_u8(self, value: u8) -> Result<(), Error> {
         self.single_bytes += 1;
-        Ok(())
-    }
-
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
-        self.add(const { hash("serialize_bytes") });
-        self.bytes_in_strings += bytes.len();
-        Ok(())
-    }
-
-    fn serialize_str(self, text: &str) -> Result<(), Error> {
-        self.add(const { hash("serialize_str") });
-        if self.is_in_key {
-            self.add(hash(text));
+        if self.is_element && self.counts.is_none() {
+            // A shortcut with the same result, because this runs for each byte of a `Vec<u8>`.
+            self.add(BYTE);
+        } else {
+            self.add_number(u128::from(value).into());
         }
         Ok(())
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
-        self.serialize_newtype_struct("Some", value)
+        self.add(const { hash("Some") });
+        value.serialize(self)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -119,7 +230,7 @@ impl Serializer for &mut Shape {
         name: &'static str,
         value: &T,
     ) -> Result<(), Error> {
-        self.add(hash(name));
+        self.add_name(name, None);
         value.serialize(self)
     }
 
@@ -130,20 +241,21 @@ impl Serializer for &mut Shape {
         variant: &'static str,
         value: &T,
     ) -> Result<(), Error> {
-        self.add(hash(name));
-        self.serialize_newtype_struct(variant, value)
+        self.add_name(name, Some(variant));
+        value.serialize(self)
     }
 }
 
 /// Implements the traits for the members of compound values.
 macro_rules! members {
-    ($($compound:ident: $method:ident($($name:ident)?);)*) => {$(
+    ($($compound:ident: $method:ident($($name:ident)?), is_element = $is_element:literal;)*) => {$(
         impl ser::$compound for &mut Shape {
             type Ok = ();
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Error> {
                 $(self.add(hash($name));)?
+                self.is_element = $is_element;
                 value.serialize(&mut **self)
             }
 
@@ -155,12 +267,12 @@ macro_rules! members {
 }
 
 members! {
-    SerializeSeq: serialize_element();
-    SerializeTuple: serialize_element();
-    SerializeTupleStruct: serialize_field();
-    SerializeTupleVariant: serialize_field();
-    SerializeStruct: serialize_field(name);
-    SerializeStructVariant: serialize_field(name);
+    SerializeSeq: serialize_element(), is_element = true;
+    SerializeTuple: serialize_element(), is_element = false;
+    SerializeTupleStruct: serialize_field(), is_element = false;
+    SerializeTupleVariant: serialize_field(), is_element = false;
+    SerializeStruct: serialize_field(name), is_element = false;
+    SerializeStructVariant: serialize_field(name), is_element = false;
 }
 
 impl ser::SerializeMap for &mut Shape {
@@ -168,6 +280,7 @@ impl ser::SerializeMap for &mut Shape {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        self.is_element = false;
         let was_in_key = std::mem::replace(&mut self.is_in_key, true);
         key.serialize(&mut **self)?;
         self.is_in_key = was_in_key;
@@ -175,6 +288,7 @@ impl ser::SerializeMap for &mut Shape {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.is_element = false;
         value.serialize(&mut **self)
     }
 

@@ -368,6 +368,105 @@ async fn value_that_changes_but_keeps_its_fields_is_stored() {
     }
 }
 
+openraft::declare_raft_types!(Lookalikes: D = Vec<Lookalike>, R = ());
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Lookalike {
+    Deposit(Deposit),
+    Withdraw(Withdraw),
+    Text(String),
+    Switch(Switch),
+    Single(f32),
+    Double(f64),
+    Count(u64),
+    Named(Named),
+    Flag(bool),
+    Sealed { nonce: Nonce },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Deposit {
+    amount: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Withdraw {
+    amount: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Switch {
+    Off,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Named(bool);
+
+/// Writes another number each time.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(from = "u64")]
+struct Nonce;
+
+impl From<u64> for Nonce {
+    fn from(_: u64) -> Self {
+        Nonce
+    }
+}
+
+impl Serialize for Nonce {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(fastrand::u64(..))
+    }
+}
+
+/// Regression: a withdrawal was stored with a warning, and applied as a deposit.
+#[tokio::test]
+async fn value_that_would_return_as_another_type_or_number_is_refused() {
+    let withdraw = Lookalike::Withdraw(Withdraw { amount: 5 });
+    for (command, cause) in [
+        (withdraw, "its Withdraw returns as Deposit"),
+        (Lookalike::Switch(Switch::Off), "its Switch::Off returns as"),
+        (Lookalike::Flag(true), "returns as Named"),
+        (Lookalike::Double(0.1), "0.1 returns as 0.10000000149"),
+        (Lookalike::Double(1e-60), "its number 1e-60 returns as"),
+        (Lookalike::Count(16_777_217), "16777217 returns as 16777216"),
+    ] {
+        let dir = scratch().unwrap();
+        let deposit = Lookalike::Deposit(Deposit { amount: 5 });
+        let written = entries(0, [vec![deposit, command]]);
+
+        let default = LogStorage::<Lookalikes>::new(group(dir.path()));
+        let by_default = default.unwrap().blocking_append(written.clone()).await;
+        let json = LogStorage::<Lookalikes>::with_codec(group(dir.path()), Json("json"));
+        let by_json = json.unwrap().blocking_append(written).await;
+
+        for appended in [by_default, by_json] {
+            let error = appended.expect_err(cause).to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+        assert!(group(dir.path()).log_range().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn number_of_another_width_and_nonce_are_stored() {
+    let sealed = Lookalike::Sealed { nonce: Nonce };
+    for (command, expected) in [
+        (Lookalike::Double(-0.5), Lookalike::Single(-0.5)),
+        (Lookalike::Count(7), Lookalike::Single(7.0)),
+        (Lookalike::Count(1000), Lookalike::Single(1000.0)),
+        (sealed.clone(), sealed),
+    ] {
+        let dir = scratch().unwrap();
+
+        append::<Lookalikes>(dir.path(), entries(0, [vec![command]])).await;
+
+        let read = read::<Lookalikes>(dir.path()).await;
+        assert_eq!(read, entries(0, [vec![expected]]));
+    }
+}
+
 #[derive(Debug)]
 struct Json(&'static str);
 
