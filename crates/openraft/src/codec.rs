@@ -10,6 +10,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
+use crate::exact::Exact;
+use crate::packed::Packed;
 
 /// An encoding of entries of type `T`, for `LogStorage::with_codec`.
 ///
@@ -73,6 +75,21 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
     Ok(())
 }
 
+/// Decodes the bytes of an entry.
+type Decoder<T> = fn(&[u8]) -> io::Result<T>;
+
+/// Returns the decoder for a name that this crate stores, or that an earlier release has stored.
+pub(crate) fn own_decoder<T: Serialize + DeserializeOwned>(name: &str) -> Option<Decoder<T>> {
+    Some(match name {
+        MessagePack::NAME => |bytes| MessagePack.decode(bytes),
+        Packed::NAME => |bytes| Packed.decode(bytes),
+        Exact::NAME => |bytes| Exact.decode(bytes),
+        Postcard::NAME => |bytes| Postcard.decode(bytes),
+        "@ron" => |bytes| ron::de::from_bytes(bytes).map_err(io::Error::other),
+        _ => return None,
+    })
+}
+
 /// The default codec: [MessagePack](https://msgpack.org) with the names of fields and variants.
 ///
 /// As with JSON, an application can insert and reorder variants and named fields, add fields with
@@ -84,9 +101,9 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
 /// `bytes::Bytes` or `serde_bytes` there.
 ///
 /// The format loses some values: it reads `Some(None)` and `Some(())` as `None`. The storage
-/// therefore reads each new entry again, and uses [RON](https://docs.rs/ron), which also stores
-/// names, if its structure has changed. A direct call of [`Codec::encode`] has no such check. See
-/// also the [limits](crate#limits).
+/// therefore reads each new entry again. If its structure has changed, the storage uses a binary
+/// encoding of its own, which also stores names and has about the same size. A direct call of
+/// [`Codec::encode`] has no such check. See also the [limits](crate#limits).
 #[derive(Clone, Copy, Debug)]
 pub struct MessagePack;
 
@@ -124,29 +141,6 @@ pub(crate) fn message_pack_reader(
     bytes: &[u8],
 ) -> rmp_serde::Deserializer<ReadRefReader<'_, [u8]>, HumanReadableConfig<DefaultConfig>> {
     rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable()
-}
-
-/// The codec of entries that [`MessagePack`] would change.
-#[derive(Debug)]
-pub(crate) struct Ron;
-
-impl Ron {
-    pub(crate) const NAME: &str = "@ron";
-}
-
-impl<T: Serialize + DeserializeOwned> Codec<T> for Ron {
-    fn name(&self) -> &str {
-        Self::NAME
-    }
-
-    fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        let text = ron::to_string(entry).map_err(io::Error::other)?;
-        Ok(text.into_bytes())
-    }
-
-    fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        ron::de::from_bytes(bytes).map_err(io::Error::other)
-    }
 }
 
 /// The codec [postcard](https://docs.rs/postcard), which is compact because it stores no names.

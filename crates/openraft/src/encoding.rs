@@ -7,17 +7,12 @@
 use std::fmt::Display;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::Once;
 
 use raft_rocks::raft::eraftpb;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use crate::codec::{Codec, MessagePack, Postcard, Ron};
+use crate::codec::{Codec, MessagePack, Postcard, own_decoder};
 use crate::error::{Error, Result};
-use crate::fields::lost_field;
-use crate::packed::Packed;
-use crate::shape::Shape;
+use crate::round_trip::{encode_by_default, encode_with};
 use crate::types::{Record, Types};
 
 /// The key of the vote in the group's metadata.
@@ -76,9 +71,9 @@ pub(crate) fn encode_entry<T: Types>(
     };
 
     let (name, data) = if name == MessagePack::NAME {
-        encode_with_fallback(entry, &log_id).map_err(refuse)?
+        encode_by_default(entry, &log_id).map_err(refuse)?
     } else {
-        (name, round_trip(codec, entry).map_err(refuse)?.bytes)
+        (name, encode_with(codec, entry).map_err(refuse)?)
     };
 
     let mut encoded = eraftpb::Entry::default();
@@ -89,128 +84,31 @@ pub(crate) fn encode_entry<T: Types>(
     Ok(encoded)
 }
 
-/// The bytes of a value that its codec can read again without a harmful change.
-struct Readable {
-    bytes: Vec<u8>,
-    keeps_shape: bool,
-}
-
-/// Encodes a value, and checks that it returns with its fields, type names and numbers. An
-/// acknowledged value would otherwise prevent every later start, or be applied as another command.
-fn round_trip<T: Serialize + 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<Readable> {
-    let bytes = codec.encode(value)?;
-    let read = codec.decode(&bytes)?;
-
-    let keeps_shape = Shape::of(value) == Shape::of(&read);
-    if !keeps_shape && let Some(change) = harmful_change(value, &read) {
-        return Err(io::Error::other(format!(
-            "{change}, as when an earlier untagged variant fits it"
-        )));
-    }
-    Ok(Readable { bytes, keeps_shape })
-}
-
-/// Describes a difference that makes `read` another command than `written`.
-fn harmful_change<T: Serialize>(written: &T, read: &T) -> Option<String> {
-    if let Some(field) = lost_field(written, read) {
-        return Some(format!("it returns without its field {field:?}"));
-    }
-
-    let before = Shape::counts_of(written)?;
-    let after = Shape::counts_of(read)?;
-    if let Some(change) = before.changed_name(&after) {
-        return Some(change);
-    }
-
-    // A type that writes a nonce or its age has other numbers each time, whatever the codec does.
-    let change = before.changed_number(&after)?;
-    let is_repeatable = Shape::counts_of(written)? == before;
-    is_repeatable.then_some(change)
-}
-
-/// Returns the packed bytes of an entry, if it gains from packing and keeps its structure.
-fn pack<T: Serialize + DeserializeOwned>(entry: &T) -> Option<Vec<u8>> {
-    let shape = Shape::of(entry).filter(Packed::suits)?;
-    let bytes = Packed.encode(entry).ok()?;
-    let read: T = Packed.decode(&bytes).ok()?;
-    (Shape::of(&read)? == shape).then_some(bytes)
-}
-
-/// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
-/// the first that does it no harm. A refusal would stop each leader to which a client sends this
-/// command.
-fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
-    entry: &T,
-    id: impl Display,
-) -> io::Result<(&'static str, Vec<u8>)> {
-    static POSTCARD_WARNING: Once = Once::new();
-    static AMBIGUITY_WARNING: Once = Once::new();
-
-    if let Some(bytes) = pack(entry) {
-        return Ok((Packed::NAME, bytes));
-    }
-
-    let codecs: [&'static dyn Codec<T>; 3] = [&MessagePack, &Ron, &Postcard];
-    let mut fallback = None;
-    let mut errors = Vec::new();
-    for codec in codecs {
-        let name = codec.name();
-        match round_trip(codec, entry) {
-            Ok(readable) if readable.keeps_shape => {
-                if name == Postcard::NAME {
-                    POSTCARD_WARNING.call_once(|| {
-                        log::warn!(
-                            "only postcard can store entry {id}; do not change the types of such \
-                             entries until they are purged"
-                        )
-                    });
-                }
-                return Ok((name, readable.bytes));
-            }
-            Ok(readable) => fallback = fallback.or(Some((name, readable.bytes))),
-            Err(e) => errors.push(format!("{name}: {e}")),
-        }
-    }
-
-    let fallback = fallback.ok_or_else(|| io::Error::other(errors.join(", ")))?;
-    AMBIGUITY_WARNING.call_once(|| {
-        log::warn!(
-            "no codec reads entry {id} as it was written; check its type for ambiguous untagged \
-             variants"
-        )
-    });
-    Ok(fallback)
-}
-
 /// Returns whether an entry is encoded without names.
 pub(crate) fn is_postcard(entry: &eraftpb::Entry) -> bool {
     *entry.context == *Postcard::NAME.as_bytes()
 }
 
-/// Returns the codec that has written an entry of `group`: `codec`, or one of this crate.
+/// Checks that `codec` or one of this crate has written an entry of `group`.
 ///
 /// # Errors
 /// `InvalidInput`: another codec has written it.
-pub(crate) fn codec_of<'a, T: Types>(
-    codec: &'a dyn Codec<T::Entry>,
+pub(crate) fn check_codec<T: Types>(
+    codec: &dyn Codec<T::Entry>,
     group: u64,
     entry: &eraftpb::Entry,
-) -> Result<&'a dyn Codec<T::Entry>> {
-    match &*String::from_utf8_lossy(&entry.context) {
-        Postcard::NAME => Ok(&Postcard),
-        MessagePack::NAME => Ok(&MessagePack),
-        Packed::NAME => Ok(&Packed),
-        Ron::NAME => Ok(&Ron),
-        name if name == codec.name() => Ok(codec),
-        name => Err(Error::invalid(
-            "codec",
-            format!(
-                "group {group} has entries of the codec {name:?}, not {:?}; pass that codec to \
-                 LogStorage::with_codec",
-                codec.name()
-            ),
-        )),
+) -> Result<()> {
+    let name = String::from_utf8_lossy(&entry.context);
+    if name == codec.name() || own_decoder::<T::Entry>(&name).is_some() {
+        return Ok(());
     }
+
+    let reason = format!(
+        "group {group} has entries of the codec {name:?}, not {:?}; pass that codec to \
+         LogStorage::with_codec",
+        codec.name()
+    );
+    Err(Error::invalid("codec", reason))
 }
 
 /// Decodes an entry of `group`.
@@ -222,7 +120,11 @@ pub(crate) fn decode_entry<T: Types>(
     group: u64,
     entry: &eraftpb::Entry,
 ) -> Result<T::Entry> {
-    let decoded = codec_of::<T>(codec, group, entry)?.decode(&entry.data);
+    check_codec::<T>(codec, group, entry)?;
+    let decoded = match own_decoder(&String::from_utf8_lossy(&entry.context)) {
+        Some(decode) => decode(&entry.data),
+        None => codec.decode(&entry.data),
+    };
     decoded.map_err(|e| undecodable(format_args!("entry {}", entry.index), group, &e))
 }
 
@@ -231,7 +133,7 @@ pub(crate) fn decode_entry<T: Types>(
 /// # Errors
 /// `InvalidInput`: the value cannot be serialized, or not be read again in full.
 pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
-    let Readable { bytes, .. } = round_trip(&MessagePack, value).map_err(|e| {
+    let bytes = encode_with(&MessagePack, value).map_err(|e| {
         Error::invalid(
             "types",
             format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),

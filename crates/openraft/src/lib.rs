@@ -113,9 +113,9 @@
 //!
 //! # Limits
 //!
-//! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the
-//!   first codec that reads an entry back with the same structure. The use of postcard logs one
-//!   warning per process.
+//! - By default the storage uses [`MessagePack`]. An entry that would return with another structure
+//!   gets an encoding of this crate, or [`Postcard`] if only that can read it. The use of postcard
+//!   logs one warning per process.
 //! - With any codec, [`append`] refuses an entry that cannot be read again, or that returns without
 //!   one of its fields, under another type name or with another numeric value. openraft then stops
 //!   the node: check all variants of your type in a test. Another width of a number and another
@@ -144,17 +144,20 @@ compile_error!(
     "no version of openraft is selected; enable the feature openraft-0-9 or openraft-0-10"
 );
 
+mod byte_sequence;
 mod changes;
 mod codec;
 mod conversion;
 mod copy;
 mod encoding;
 mod error;
+mod exact;
 mod fields;
 #[cfg(feature = "openraft-0-9")]
 mod legacy;
 mod log_storage;
 mod packed;
+mod round_trip;
 mod shape;
 mod types;
 #[cfg(feature = "openraft-0-10")]

@@ -40,7 +40,7 @@ use raft_rocks::{
 use crate::codec::{Codec, check_name};
 use crate::conversion::{convert_entries, warn_of_postcard};
 use crate::encoding::{
-    COPYING, PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record,
+    COPYING, PURGED, VOTE, check_codec, decode_entry, decode_record, encode_entry, encode_record,
     engine_index, engine_range, engine_term,
 };
 use crate::error::{Error, Result};
@@ -84,7 +84,7 @@ impl<T: Types> GroupLog<T> {
         // The codec must be able to read the last entry, if there is one (invariant 8).
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
-            codec_of::<T>(&codec, group.group_id(), &last)?;
+            check_codec::<T>(&codec, group.group_id(), &last)?;
         }
 
         group.set_snapshot_producer(Some(Arc::new(StateMachineSnapshots)));

@@ -6,7 +6,6 @@
 //! accept anything, and would get bytes that no longer fit a `Vec<u8>`, or that fit a `String`. So
 //! this codec reads through [`Unpacking`], and has a name of its own.
 
-mod sequence;
 mod unpacking;
 
 use std::io;

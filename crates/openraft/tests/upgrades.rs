@@ -187,6 +187,23 @@ enum Subtle {
     Set(HashSet<Option<u8>>),
     #[serde(rename = "no identifier")]
     Renamed(Option<()>),
+    Alike(Alike),
+    #[serde(rename(serialize = "one_way"))]
+    OneWay,
+    Traced {
+        patch: Option<Option<u8>>,
+        #[serde(skip_deserializing)]
+        span: Option<u8>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Alike {
+    Text(String),
+    Letter(char),
+    Count(u8),
+    Limit(Option<u8>),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -201,8 +218,8 @@ enum Change {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Nothing;
 
-/// Each value is stored with the first of MessagePack, RON and postcard that reads it back
-/// unchanged.
+/// Each value is stored with the first of MessagePack, the exact encoding and postcard that reads
+/// it back unchanged.
 #[tokio::test]
 async fn default_codec_falls_back_for_values_that_it_would_change() {
     let json = serde_json::json!([null, -1, 0.1, 1.0, {"a": []}]);
@@ -216,14 +233,18 @@ async fn default_codec_falls_back_for_values_that_it_would_change() {
         ),
         (Subtle::Untagged(Change::Set(vec![])), "@msgpack"),
         // MessagePack writes a unit struct as an empty array, and would read it as a `Set`.
-        (Subtle::Untagged(Change::Clear(Nothing)), "@ron"),
+        (Subtle::Untagged(Change::Clear(Nothing)), "@exact"),
         // MessagePack writes `Some(())` and `Some(None)` as nil, and would read `None`.
-        (Subtle::Unit(Some(())), "@ron"),
-        (Subtle::Flat { rest }, "@ron"),
-        // RON fails too, because the name of the variant is not an identifier.
-        (Subtle::Renamed(Some(())), "@postcard"),
+        (Subtle::Unit(Some(())), "@exact"),
+        (Subtle::Flat { rest }, "@exact"),
+        (Subtle::Renamed(Some(())), "@exact"),
+        // MessagePack would read these as the earlier variants.
+        (Subtle::Alike(Alike::Letter('a')), "@exact"),
+        (Subtle::Alike(Alike::Limit(Some(5))), "@exact"),
+        // No codec with names can read this variant.
+        (Subtle::OneWay, "@postcard"),
         // MessagePack would read `Some(Null)` as `None`.
-        (Subtle::Json(Some(serde_json::Value::Null), json), "@ron"),
+        (Subtle::Json(Some(serde_json::Value::Null), json), "@exact"),
     ] {
         let dir = scratch().unwrap();
         let written = entries(0, [command.clone()]);
@@ -232,6 +253,17 @@ async fn default_codec_falls_back_for_values_that_it_would_change() {
         let stored = group(dir.path()).read_entries(1..2, None).unwrap();
         assert_eq!(&*stored[0].context, codec.as_bytes(), "{command:?}");
     }
+}
+
+#[tokio::test]
+async fn nested_option_is_kept_next_to_a_field_that_is_not_read() {
+    let dir = scratch().unwrap();
+    let patch = Some(None);
+    let entry = |span| entries(0, [Subtle::Traced { patch, span }]);
+
+    append::<Subtleties>(dir.path(), entry(Some(1))).await;
+
+    assert_eq!(read::<Subtleties>(dir.path()).await, entry(None));
 }
 
 /// No codec can tell the untagged `Wide(1)` from `Narrow(1)`, but the storage must accept it.

@@ -7,7 +7,7 @@ use serde::de::{
 };
 use serde::forward_to_deserialize_any;
 
-use super::sequence::visit_as_sequence;
+use crate::byte_sequence::visit_as_sequence;
 
 /// Wraps a deserializer of `rmp_serde`, and in turn all that it exchanges with a type. The type
 /// gets each byte string as a sequence of `u8`, as from JSON, unless it asks for bytes.

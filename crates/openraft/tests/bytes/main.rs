@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use self::types::{Command, Number, Untagged, bytes, commands};
 
+const EXACT: &[u8] = b"@exact";
 const PACKED: &[u8] = b"@msgpack-packed";
 
 openraft::declare_raft_types!(Commands: D = Command, R = ());
@@ -63,19 +64,40 @@ async fn vector_of_bytes_keeps_its_size_in_any_type() {
     }
 }
 
+/// Regression: such an entry became text of 3.6 times its size.
+#[tokio::test]
+async fn vector_of_bytes_keeps_its_size_next_to_a_nested_option() {
+    const LEN: usize = 1 << 20;
+    for (position, command) in commands(&bytes(LEN)).into_iter().enumerate() {
+        let dir = scratch().unwrap();
+        let command = Command::Patched(Some(None), Box::new(command));
+
+        let stored = store(dir.path(), command.clone()).await;
+
+        let stored_len = stored.data.len();
+        assert_eq!(&*stored.context, EXACT, "{position}");
+        assert!(stored_len < LEN + 512, "{position}: {stored_len}");
+        assert!(read::<Commands>(dir.path()).await == command, "{position}");
+    }
+}
+
 /// serde reserves at most 1 MiB for a sequence, so a vector to which it pushes each byte doubles to
 /// 4 MiB.
 #[tokio::test]
 async fn vector_of_bytes_is_read_in_one_copy() {
     const LEN: usize = 3 << 20;
     let dir = scratch().unwrap();
-    store(dir.path(), Command::Plain(bytes(LEN))).await;
+    let exact_dir = scratch().unwrap();
+    store(dir.path(), Command::Patch(None, bytes(LEN))).await;
+    store(exact_dir.path(), Command::Patch(Some(None), bytes(LEN))).await;
 
-    let Command::Plain(vector) = read::<Commands>(dir.path()).await else {
-        panic!("the command has another variant");
-    };
+    for dir in [dir, exact_dir] {
+        let Command::Patch(_, vector) = read::<Commands>(dir.path()).await else {
+            panic!("the command has another variant");
+        };
 
-    assert_eq!((vector.len(), vector.capacity()), (LEN, LEN));
+        assert_eq!((vector.len(), vector.capacity()), (LEN, LEN));
+    }
 }
 
 #[tokio::test]
@@ -84,8 +106,8 @@ async fn entry_that_packing_would_not_help_or_would_change_is_not_packed() {
     numbers.push(Number::Wide(1000));
     for (command, codec) in [
         (Command::Plain(bytes(10)), "@msgpack"),
-        (Command::Numbers(numbers), "@msgpack"),
-        (Command::Patch(Some(None), bytes(100)), "@ron"),
+        (Command::Numbers(numbers), "@exact"),
+        (Command::Patch(Some(None), bytes(100)), "@exact"),
     ] {
         let dir = scratch().unwrap();
 
@@ -101,6 +123,7 @@ async fn entry_that_packing_would_not_help_or_would_change_is_not_packed() {
 enum Later {
     Plain(Untagged),
     Optional(Vec<Option<Level>>),
+    Patched(Option<Option<u8>>, Box<Later>),
     Fields {
         #[serde(flatten)]
         fields: BTreeMap<String, serde_json::Value>,
@@ -111,7 +134,7 @@ enum Later {
 struct Level(u32);
 
 #[tokio::test]
-async fn packed_entry_survives_the_changes_of_types_that_json_allows() {
+async fn entry_with_bytes_survives_the_changes_of_types_that_json_allows() {
     // These bytes are valid text, and must not be read as the earlier variant `Text`.
     let value = vec![b'a'; 100];
     let fields = BTreeMap::from([("value".to_owned(), value.clone().into())]);
@@ -126,27 +149,46 @@ async fn packed_entry_survives_the_changes_of_types_that_json_allows() {
         ),
         (Command::Fields { value }, Later::Fields { fields }),
     ] {
-        let dir = scratch().unwrap();
+        let patched = Command::Patched(Some(None), Box::new(command.clone()));
+        let later_patched = Later::Patched(Some(None), Box::new(later.clone()));
+        for (command, later, codec) in [(command, later, PACKED), (patched, later_patched, EXACT)] {
+            let dir = scratch().unwrap();
 
-        let stored = store(dir.path(), command).await;
+            let stored = store(dir.path(), command).await;
 
-        assert_eq!(&*stored.context, PACKED);
-        assert_eq!(read::<Upgraded>(dir.path()).await, later);
+            assert_eq!(&*stored.context, codec);
+            assert_eq!(read::<Upgraded>(dir.path()).await, later);
+        }
     }
+}
+
+/// Creates a log whose only entry has these bytes.
+fn store_bytes(dir: &Path, codec: &[u8], data: &[u8]) {
+    let mut entry = eraftpb::Entry::default();
+    entry.index = 1;
+    entry.term = 2;
+    entry.context = codec.to_vec().into();
+    entry.data = data.to_vec().into();
+    let group = RaftMachineStorage::create(dir, small_files()).unwrap();
+    group.append(&[entry]).unwrap();
 }
 
 /// The file has the entry that the last release encodes for these commands.
 #[tokio::test]
 async fn entry_of_the_release_is_read() {
     let dir = scratch().unwrap();
-    let mut entry = eraftpb::Entry::default();
-    entry.index = 1;
-    entry.term = 2;
-    entry.context = b"@msgpack".to_vec().into();
-    entry.data = include_bytes!("released.msgpack").to_vec().into();
-    let group = RaftMachineStorage::create(dir.path(), small_files()).unwrap();
-    group.append(&[entry]).unwrap();
-    drop(group);
+    store_bytes(dir.path(), b"@msgpack", include_bytes!("released.msgpack"));
 
     assert_eq!(read::<Lists>(dir.path()).await, commands(&bytes(100)));
+}
+
+/// Later code has to read this file, so never write it again.
+#[tokio::test]
+async fn stored_entry_of_the_exact_encoding_is_read() {
+    let dir = scratch().unwrap();
+    let patched = |command| Command::Patched(Some(None), Box::new(command));
+    let expected = Vec::from_iter(commands(&bytes(100)).into_iter().map(patched));
+    store_bytes(dir.path(), EXACT, include_bytes!("stored.exact"));
+
+    assert_eq!(read::<Lists>(dir.path()).await, expected);
 }

@@ -25,6 +25,7 @@ pub enum Command {
     Reversed(Reversed),
     Numbers(Vec<Number>),
     Patch(Option<Option<u8>>, Vec<u8>),
+    Patched(Option<Option<u8>>, Box<Command>),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

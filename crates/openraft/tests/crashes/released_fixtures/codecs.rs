@@ -35,7 +35,7 @@ impl fmt::Display for Command {
 }
 
 /// Returns the commands of a group. The default codec gets the first three: it packs the long
-/// value, and falls back to RON for `Some(None)`.
+/// value, and needs another encoding than MessagePack for `Some(None)`.
 fn commands() -> [Command; 5] {
     let put = |key: &str, value_bytes: u8| Command::Put {
         key: key.to_owned(),

@@ -16,7 +16,7 @@ static VECTOR_VISITOR: LazyLock<Option<TypeId>> = LazyLock::new(|| {
 });
 
 /// Returns the value that `visitor` makes of the sequence `bytes`.
-pub(super) fn visit_as_sequence<'de, V: Visitor<'de>>(
+pub(crate) fn visit_as_sequence<'de, V: Visitor<'de>>(
     visitor: V,
     bytes: &[u8],
 ) -> Result<V::Value, Error> {
@@ -39,7 +39,7 @@ fn visit_each<'de, V: Visitor<'de>>(visitor: V, bytes: &[u8]) -> Result<V::Value
 
 /// One `u8` of a sequence. Like a number of MessagePack, it also fits an `Option` or a newtype, to
 /// which a later version of the application may change the elements.
-struct Element(u8);
+pub(crate) struct Element(pub(crate) u8);
 
 impl<'de> Deserializer<'de> for Element {
     type Error = Error;
