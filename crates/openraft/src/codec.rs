@@ -1,9 +1,11 @@
 //! Encodings of openraft's entries, which contain the application's types.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::fmt::Debug;
 use std::io;
 
+use postcard::{DecodeError, DeserializerError, SerializerError, UnexpectedEnd};
 use rmp_serde::config::{BytesMode, DefaultConfig, HumanReadableConfig};
 use rmp_serde::decode::ReadRefReader;
 use serde::Serialize;
@@ -160,10 +162,35 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        postcard::to_vec(entry).map_err(io::Error::other)
+        postcard::to_vec(entry).map_err(|error| match error {
+            SerializerError::SeqLengthUnknown => io::Error::other(
+                "postcard needs the length of each sequence and map, which a flattened struct lacks",
+            ),
+            other => io::Error::other(other),
+        })
     }
 
     fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        postcard::from_bytes_exact(bytes).map_err(io::Error::other)
+        postcard::from_bytes_exact(bytes).map_err(|e| io::Error::other(postcard_cause(&e)))
     }
+}
+
+/// Returns the cause of an error in words. postcard itself prints only a name, such as "Pop".
+fn postcard_cause(error: &DeserializerError<UnexpectedEnd, Infallible>) -> String {
+    let cause = match error {
+        DeserializerError::Decode(DecodeError::Pop(_)) => "the bytes end within a value",
+        DeserializerError::Decode(DecodeError::BadVarint) => "a number is too large for its type",
+        DeserializerError::Decode(DecodeError::BadBool) => "a bool is neither 0 nor 1",
+        DeserializerError::Decode(DecodeError::BadOption) => "an option is neither None nor Some",
+        DeserializerError::Decode(DecodeError::BadUtf8) => "a text is not UTF-8",
+        DeserializerError::Decode(DecodeError::BadChar) => "a char is not one character",
+        DeserializerError::TrailingBytes => "bytes remain after the value",
+        DeserializerError::UnsupportedDeserAny
+        | DeserializerError::UnsupportedDeserIdent
+        | DeserializerError::UnsupportedDeserIgnoredAny => {
+            "postcard stores no names, which a tagged or untagged enum or a flattened struct needs"
+        }
+        other => return other.to_string(),
+    };
+    cause.to_owned()
 }

@@ -159,6 +159,13 @@ async fn entry_that_its_codec_would_not_return_is_refused() {
     log.blocking_append(entries(0, [Tagged::Unit]))
         .await
         .unwrap_err();
+    let flattened = Tagged::Document {
+        owner: None,
+        rest: HashMap::new(),
+    };
+    let refused = log.blocking_append(entries(0, [flattened])).await;
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("a flattened struct"), "{error}");
     drop(log);
     assert!(group(dir.path()).log_range().is_empty());
 

@@ -173,6 +173,29 @@ fn store_bytes(dir: &Path, codec: &[u8], data: &[u8]) {
     group.append(&[entry]).unwrap();
 }
 
+/// Regression: the causes were "Pop", "TrailingBytes" and the like.
+#[tokio::test]
+async fn error_of_a_postcard_entry_has_its_cause_in_words() {
+    // Term, leader, index, and the variant of the payload with a command.
+    let head = [1, 1, 0, 1];
+    for (command, cause) in [
+        (&[0, 3, 7][..], "the bytes end within a value"),
+        (&[0, 1, 7, 7], "bytes remain after the value"),
+        (&[1, 2], "an option is neither None nor Some"),
+        (&[0xff; 6], "a number is too large for its type"),
+        (&[6], "postcard stores no names"),
+        (&[99], "expected variant index"),
+    ] {
+        let dir = scratch().unwrap();
+        store_bytes(dir.path(), b"@postcard", &[&head, command].concat());
+        let mut log = LogStorage::<Commands>::open(dir.path(), small_files()).unwrap();
+
+        let error = log.try_get_log_entries(..).await.unwrap_err().to_string();
+
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
 /// The file has the entry that the last release encodes for these commands.
 #[tokio::test]
 async fn entry_of_the_release_is_read() {
