@@ -102,6 +102,9 @@
 //!   committed log id from the leader, and purges the entries again.
 //! - A node starts only from durable state: `Raft::new` waits for the writes of an earlier node of
 //!   the group.
+//! - A nearly full disk refuses commands, but no vote, purge, election or change of members. A
+//!   refusal stops the node, so call [`check_space`](raft_rocks::RaftStore::check_space) on the
+//!   [`store`](LogStorage::store) before `client_write`.
 //! - After a failed write or sync, the storage acknowledges nothing and refuses all writes.
 //!   openraft stops the node, and no node starts on the group while its store stays open. Shut down
 //!   the nodes of all groups, drop all handles of the store, and open it again; that fails with

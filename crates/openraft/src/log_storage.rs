@@ -49,6 +49,10 @@ use crate::types::{Record, Types};
 /// The size of the entries in one message to a follower, in bytes, unless the first one is larger.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
+/// The most bytes of blank entries and memberships that a write may have without a check of the
+/// free disk space. That is more than raft-rs gets, because each membership lists all nodes.
+const EXEMPT_BYTES_MAX: usize = 64 << 10;
+
 /// The codec of a log. The alias keeps a derived `Clone` from requiring `Clone` of the entries.
 type SharedCodec<T> = Arc<dyn Codec<<T as Types>::Entry>>;
 
@@ -195,9 +199,25 @@ impl<T: Types> GroupLog<T> {
         entries: impl IntoIterator<Item = T::Entry>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        let encode = |entry| encode_entry::<T>(&*self.codec, &entry);
-        let encoded = entries.into_iter().map(encode).collect::<Result<_>>()?;
-        self.submit_entries(encoded, on_durable)
+        let mut encoded = Vec::new();
+        let mut has_command = false;
+        for entry in entries {
+            has_command = has_command || !T::is_of_raft(&entry);
+            encoded.push(self.encode(&entry)?);
+        }
+
+        // The engine takes each entry with data for a command, and would refuse an election or the
+        // removal of a member on a nearly full disk.
+        let bytes: usize = encoded.iter().map(|entry| entry.data.len()).sum();
+        let mut batch = self.batch();
+        if !has_command && bytes <= EXEMPT_BYTES_MAX {
+            batch = batch.unchecked();
+        }
+        self.submit_entries(batch, encoded, on_durable)
+    }
+
+    pub(crate) fn encode(&self, entry: &T::Entry) -> Result<Entry> {
+        encode_entry::<T>(&*self.codec, entry)
     }
 
     /// Deletes the entries from `index` on. The future waits until that is durable.
@@ -256,16 +276,17 @@ impl<T: Types> GroupLog<T> {
         decoded.collect()
     }
 
-    /// Submits entries. Purged ones are part of a snapshot and are skipped.
+    /// Submits entries in an empty `batch`. Purged ones are part of a snapshot and are skipped.
     fn submit_entries(
         &self,
+        batch: Batch<'_>,
         mut entries: Vec<Entry>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
         let log = self.group.log_range();
         let continues_log = |first: &Entry| first.index == log.end;
         if entries.first().is_none_or(continues_log) {
-            let batch = self.group.batch().append(&entries).replicated();
+            let batch = batch.append(&entries).replicated();
             return Ok(batch.submit(for_store(on_durable))?);
         }
 
@@ -283,7 +304,7 @@ impl<T: Types> GroupLog<T> {
             _ => None,
         };
 
-        let mut batch = self.group.batch().append(&entries).replicated();
+        let mut batch = batch.append(&entries).replicated();
         if let Some(last) = entries.last() {
             // Delete the old tail explicitly: the engine sees no conflict between two leaders of
             // one term.

@@ -13,6 +13,9 @@ pub(crate) trait Types: 'static {
 
     fn log_id(entry: &Self::Entry) -> Self::LogId;
 
+    /// Returns whether an entry is the blank one of a new leader, or changes the members.
+    fn is_of_raft(entry: &Self::Entry) -> bool;
+
     fn index(log_id: &Self::LogId) -> u64;
 
     /// Returns the term, which never decreases along a log.

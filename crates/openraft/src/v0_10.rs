@@ -129,6 +129,10 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
         entry.log_id()
     }
 
+    fn is_of_raft(entry: &C::Entry) -> bool {
+        entry.get_membership().is_some() || is_blank::<C>(entry)
+    }
+
     fn index(log_id: &Self::LogId) -> u64 {
         log_id.index
     }
@@ -136,6 +140,17 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
     fn term(log_id: &Self::LogId) -> u64 {
         log_id.leader_id.leader_term()
     }
+}
+
+/// Compares an entry with a blank one, because openraft 0.10 has no call that recognises it.
+fn is_blank<C: RaftTypeConfig>(entry: &C::Entry) -> bool {
+    let Ok(blank) = rmp_serde::to_vec(&C::Entry::new_blank(entry.log_id())) else {
+        return false;
+    };
+
+    // A command overflows this buffer at once, so it is not encoded a second time.
+    let mut bytes = vec![0; blank.len()];
+    rmp_serde::encode::write(&mut bytes.as_mut_slice(), entry).is_ok() && bytes == blank
 }
 
 /// The durable log of an openraft 0.10 node. A clone is another handle of the same log.

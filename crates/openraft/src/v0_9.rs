@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 use std::ops::RangeBounds;
 use std::path::Path;
 
+use openraft::entry::RaftPayload;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     LogId, LogState, OptionalSend, RaftLogId, RaftLogReader, RaftTypeConfig, StorageError,
@@ -35,6 +36,10 @@ impl<C: RaftTypeConfig> Types for TypesOf<C> {
 
     fn log_id(entry: &C::Entry) -> Self::LogId {
         entry.get_log_id().clone()
+    }
+
+    fn is_of_raft(entry: &C::Entry) -> bool {
+        entry.is_blank() || entry.get_membership().is_some()
     }
 
     fn index(log_id: &Self::LogId) -> u64 {
