@@ -3,16 +3,28 @@
 //! A copy is complete, or it is refused. The first write marks the group, and the last one replaces
 //! the mark by the vote. A marked group does not open, because its node would start without votes
 //! or entries that it has acknowledged.
+//!
+//! A copy reads one entry at a time. A source does not tell the size of its entries before it
+//! returns them, so no larger number would limit the memory.
 
 use std::ops::Range;
+
+use raft_rocks::raft::eraftpb::Entry;
 
 use crate::encoding::{COPYING, VOTE, encode_record};
 use crate::error::{Error, Result};
 use crate::log_storage::{Bounds, GroupLog, acknowledgement, submit};
 use crate::types::Types;
 
-/// The number of entries that a copy reads and writes at a time.
-const ENTRIES_PER_WRITE: u64 = 1000;
+/// The size from which the entries that a copy has read are written, in bytes.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// The entries that a copy has read, but not written yet.
+#[derive(Default)]
+pub(crate) struct Unwritten {
+    entries: Vec<Entry>,
+    bytes: usize,
+}
 
 /// The records of the source other than its entries.
 pub(crate) struct Source<T: Types> {
@@ -47,8 +59,8 @@ impl<T: Types> GroupLog<T> {
         submit(self.batch().put_metadata(COPYING, []).must_sync()).await
     }
 
-    /// Moves the start of the log to that of the source, and returns the ranges to copy.
-    pub(crate) async fn copy_log_start(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
+    /// Moves the start of the log to that of the source, and returns the indexes to copy.
+    pub(crate) async fn copy_log_start(&self, source: &Source<T>) -> Result<Range<u64>> {
         let index_after =
             |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
         let end = index_after(&source.log_bounds().last);
@@ -61,34 +73,45 @@ impl<T: Types> GroupLog<T> {
             self.purge(purged).await?;
         }
 
-        let first = index_after(&source.bounds.purged);
-        let ranges = (first..end)
-            .step_by(ENTRIES_PER_WRITE as usize)
-            .map(|start| start..end.min(start.saturating_add(ENTRIES_PER_WRITE)));
-        Ok(ranges.collect())
+        Ok(index_after(&source.bounds.purged)..end)
     }
 
-    /// Appends the entries that the source has returned for `range`.
-    pub(crate) async fn copy_entries(
+    /// Takes the entries that the source has returned for `index`.
+    pub(crate) async fn copy_entry(
         &self,
-        range: Range<u64>,
-        entries: Vec<T::Entry>,
+        unwritten: &mut Unwritten,
+        index: u64,
+        returned: Vec<T::Entry>,
     ) -> Result<()> {
-        let indexes = entries.iter().map(|entry| T::index(&T::log_id(entry)));
-        if !indexes.eq(range.clone()) {
-            return Err(corrupt_source(&format!(
-                "it lacks some of the entries {range:?}"
-            )));
-        }
+        let entry = match <[_; 1]>::try_from(returned) {
+            Ok([entry]) if T::index(&T::log_id(&entry)) == index => self.encode(&entry)?,
+            _ => return Err(corrupt_source(&format!("it lacks entry {index}"))),
+        };
 
+        unwritten.bytes += size_of::<Entry>() + entry.data.len();
+        unwritten.entries.push(entry);
+        if unwritten.bytes >= WRITE_BYTES {
+            self.write_copied(std::mem::take(unwritten)).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_copied(&self, unwritten: Unwritten) -> Result<()> {
         let (on_durable, outcome) = acknowledgement();
-        self.append(entries, on_durable)?;
+        self.submit_entries(self.batch(), unwritten.entries, on_durable)?;
         outcome.await
     }
 
-    /// Checks that the log is complete and that the source is as it was `before`, and stores its
-    /// other records.
-    pub(crate) async fn finish_copy(&self, before: &Source<T>, source: &Source<T>) -> Result<()> {
+    /// Writes the last entries, checks that the log is complete and that the source is as it was
+    /// `before`, and stores its other records.
+    pub(crate) async fn finish_copy(
+        &self,
+        unwritten: Unwritten,
+        before: &Source<T>,
+        source: &Source<T>,
+    ) -> Result<()> {
+        self.write_copied(unwritten).await?;
+
         let encode = |vote: &T::Vote| encode_record(VOTE, vote);
         let vote = source.vote.as_ref().map(encode).transpose()?;
         let earlier_vote = before.vote.as_ref().map(encode).transpose()?;

@@ -277,7 +277,7 @@ impl<T: Types> GroupLog<T> {
     }
 
     /// Submits entries in an empty `batch`. Purged ones are part of a snapshot and are skipped.
-    fn submit_entries(
+    pub(crate) fn submit_entries(
         &self,
         batch: Batch<'_>,
         mut entries: Vec<Entry>,

@@ -72,7 +72,7 @@ use raft_rocks::ErrorKind;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
-use crate::copy::Source;
+use crate::copy::{Source, Unwritten};
 use crate::error::Result;
 use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
@@ -227,7 +227,7 @@ impl<C: SupportedConfig> LogStorage<C> {
 
     /// Copies entries, vote and committed log id of a stopped node from another storage, so that
     /// the node can continue with this one under its id. The state machine and its snapshots stay
-    /// as they are.
+    /// as they are. The copy holds only one entry and one write of about 1 MiB at a time.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] within the error: this storage is not empty.
@@ -239,13 +239,14 @@ impl<C: SupportedConfig> LogStorage<C> {
         let before = read_source(other).await?;
 
         let mut reader = other.get_log_reader().await;
-        for range in to_io(self.log.copy_log_start(&before).await)? {
-            let entries = reader.try_get_log_entries(range.clone()).await?;
-            to_io(self.log.copy_entries(range, entries).await)?;
+        let mut unwritten = Unwritten::default();
+        for index in to_io(self.log.copy_log_start(&before).await)? {
+            let returned = reader.try_get_log_entries(index..index + 1).await?;
+            to_io(self.log.copy_entry(&mut unwritten, index, returned).await)?;
         }
 
         let after = read_source(other).await?;
-        to_io(self.log.finish_copy(&before, &after).await)
+        to_io(self.log.finish_copy(unwritten, &before, &after).await)
     }
 
     /// Returns the store of this log, for example for its health, its disk usage or a backup.

@@ -18,7 +18,7 @@ use raft_rocks::ErrorKind;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
-use crate::copy::Source;
+use crate::copy::{Source, Unwritten};
 use crate::error::{Error, Result};
 use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
@@ -146,7 +146,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
 
     /// Copies entries, vote and committed log id of a stopped node from another storage, so that
     /// the node can continue with this one under its id. The state machine and its snapshots stay
-    /// as they are.
+    /// as they are. The copy holds only one entry and one write of about 1 MiB at a time.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] as the source: this storage is not empty.
@@ -158,15 +158,16 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         let before = read_source(other).await?;
 
         let mut reader = other.get_log_reader().await;
-        let ranges = self.log.copy_log_start(&before).await;
-        for range in ranges.map_err(write_error::<C>)? {
-            let entries = reader.try_get_log_entries(range.clone()).await?;
-            let copied = self.log.copy_entries(range, entries).await;
+        let indexes = self.log.copy_log_start(&before).await;
+        let mut unwritten = Unwritten::default();
+        for index in indexes.map_err(write_error::<C>)? {
+            let returned = reader.try_get_log_entries(index..index + 1).await?;
+            let copied = self.log.copy_entry(&mut unwritten, index, returned).await;
             copied.map_err(write_error::<C>)?;
         }
 
         let after = read_source(other).await?;
-        let finished = self.log.finish_copy(&before, &after).await;
+        let finished = self.log.finish_copy(unwritten, &before, &after).await;
         finished.map_err(write_error::<C>)
     }
 }

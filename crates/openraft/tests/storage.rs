@@ -92,8 +92,8 @@ async fn copied_log_equals_the_source() {
     let copy_dir = scratch().unwrap();
     let mut source = Log::open_or_create(dir.path(), small_files()).unwrap();
     let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
-    // The copy of so many entries takes three writes.
-    source.blocking_append(entries(1, 0..2500)).await.unwrap();
+    // The copy of so many entries takes several writes.
+    source.blocking_append(entries(1, 0..10_000)).await.unwrap();
     source.purge(log_id(1, 9)).await.unwrap();
     source.save_committed(Some(log_id(1, 2400))).await.unwrap();
     source.save_vote(&Vote::new(3, 2)).await.unwrap();

@@ -17,6 +17,7 @@ mod machine_0_9;
 mod network_0_10;
 #[path = "../../examples/three_nodes/network.rs"]
 mod network_0_9;
+mod storage;
 
 /// The paths under which the networks of other programs expect their types.
 mod machine {
