@@ -23,6 +23,7 @@ pub(crate) enum Number {
 }
 
 impl From<u128> for Number {
+    #[inline]
     fn from(magnitude: u128) -> Self {
         Number::Integer {
             is_negative: false,
@@ -32,6 +33,7 @@ impl From<u128> for Number {
 }
 
 impl From<i128> for Number {
+    #[inline]
     fn from(value: i128) -> Self {
         Number::Integer {
             is_negative: value < 0,
@@ -41,6 +43,7 @@ impl From<i128> for Number {
 }
 
 impl From<f64> for Number {
+    #[inline]
     fn from(value: f64) -> Self {
         if value.is_nan() {
             return Number::Float(f64::NAN.to_bits());

@@ -82,10 +82,10 @@ pub(crate) fn encode_with<T: Serialize + 'static>(
 fn codecs_for<T: Serialize + DeserializeOwned + 'static>(
     shape: Option<&Shape>,
 ) -> &'static [&'static dyn Codec<T>] {
-    if shape.is_some_and(Packed::suits) {
-        &[&Packed, &Exact, &MessagePack, &Postcard]
-    } else {
-        &[&MessagePack, &Exact, &Postcard]
+    match shape {
+        Some(shape) if shape.has_empty_some => &[&Exact, &MessagePack, &Postcard],
+        Some(shape) if Packed::suits(shape) => &[&Packed, &Exact, &MessagePack, &Postcard],
+        _ => &[&MessagePack, &Exact, &Postcard],
     }
 }
 
@@ -136,8 +136,8 @@ fn least_changed<T: Serialize + 'static>(
     entry: &T,
     mut attempts: Vec<(&'static str, io::Result<RoundTrip<T>>)>,
 ) -> io::Result<(&'static str, Vec<u8>)> {
-    // If the first two differ, MessagePack has lost something that `Exact` keeps.
-    if let [(_, Ok(message_pack)), (_, Ok(exact)), ..] = attempts.as_slice()
+    // If these two differ, MessagePack has lost something that `Exact` keeps.
+    if let [(_, Ok(message_pack)), (Exact::NAME, Ok(exact)), ..] = attempts.as_slice()
         && message_pack.shape != exact.shape
     {
         attempts.swap(0, 1);

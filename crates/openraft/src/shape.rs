@@ -19,6 +19,8 @@ pub(crate) struct Shape {
     pub(crate) single_bytes: usize,
     /// The total length of the byte strings, such as a `bytes::Bytes`.
     pub(crate) bytes_in_strings: usize,
+    /// Whether the value has a `Some(None)` or a `Some(())`, which MessagePack reads as `None`.
+    pub(crate) has_empty_some: bool,
     /// Whether the present part is in the key of a map. Text counts as a name there, because the
     /// fields of a flattened struct are such keys.
     is_in_key: bool,
@@ -95,10 +97,18 @@ impl Shape {
             Number::Byte => BYTE,
         });
 
+        if self.counts.is_some() {
+            self.count_number(number);
+        }
+    }
+
+    /// Kept out of line, so that `add_number` is inlined into the loop over a sequence.
+    #[cold]
+    fn count_number(&mut self, number: Number) {
         if let Some(counts) = &mut self.counts {
             *counts.numbers.entry(number).or_default() += 1;
-            self.add_leaf();
         }
+        self.add_leaf();
     }
 }
 
@@ -222,7 +232,13 @@ impl Serializer for &mut Shape {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
         self.add(const { hash("Some") });
-        value.serialize(self)
+        let before = self.sum;
+        value.serialize(&mut *self)?;
+
+        let contents = self.sum.wrapping_sub(before);
+        let empty = const { [hash("serialize_none"), hash("serialize_unit")] };
+        self.has_empty_some |= empty.contains(&contents);
+        Ok(())
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(

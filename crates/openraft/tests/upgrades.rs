@@ -195,13 +195,23 @@ enum Subtle {
     #[serde(rename = "no identifier")]
     Renamed(Option<()>),
     Alike(Alike),
+    Lenient(#[serde(deserialize_with = "number_or_text")] Option<u8>),
     #[serde(rename(serialize = "one_way"))]
     OneWay,
     Traced {
-        patch: Option<Option<u8>>,
+        alike: Alike,
         #[serde(skip_deserializing)]
         span: Option<u8>,
     },
+}
+
+/// Reads a field as applications do that take it from JSON.
+fn number_or_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
+    Ok(match Alike::deserialize(from)? {
+        Alike::Count(number) => Some(number),
+        Alike::Text(text) => text.parse().ok(),
+        _ => None,
+    })
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -248,6 +258,8 @@ async fn default_codec_falls_back_for_values_that_it_would_change() {
         // MessagePack would read these as the earlier variants.
         (Subtle::Alike(Alike::Letter('a')), "@exact"),
         (Subtle::Alike(Alike::Limit(Some(5))), "@exact"),
+        // This type fails on an explicit `Some`, so the exact encoding alone would not do.
+        (Subtle::Lenient(Some(5)), "@msgpack"),
         // No codec with names can read this variant.
         (Subtle::OneWay, "@postcard"),
         // MessagePack would read `Some(Null)` as `None`.
@@ -263,10 +275,12 @@ async fn default_codec_falls_back_for_values_that_it_would_change() {
 }
 
 #[tokio::test]
-async fn nested_option_is_kept_next_to_a_field_that_is_not_read() {
+async fn option_is_kept_next_to_a_field_that_is_not_read() {
     let dir = scratch().unwrap();
-    let patch = Some(None);
-    let entry = |span| entries(0, [Subtle::Traced { patch, span }]);
+    let entry = |span| {
+        let alike = Alike::Limit(Some(5));
+        entries(0, [Subtle::Traced { alike, span }])
+    };
 
     append::<Subtleties>(dir.path(), entry(Some(1))).await;
 

@@ -37,17 +37,27 @@ fn cut_short() -> Error {
     Error::custom("the bytes end within a value")
 }
 
-/// Returns whether a number or a bool of MessagePack begins with this byte.
-fn is_scalar(first: u8) -> bool {
-    matches!(first, 0x00..=0x7f | 0xc2 | 0xc3 | 0xca..=0xd3 | 0xe0..=0xff)
+/// Returns the length of the number or bool of MessagePack that begins with this byte, if any does.
+#[inline]
+fn scalar_len(first: u8) -> Option<usize> {
+    match first {
+        0x00..=0x7f | 0xe0..=0xff | 0xc2 | 0xc3 => Some(1),
+        0xcc | 0xd0 => Some(2),
+        0xcd | 0xd1 => Some(3),
+        0xce | 0xd2 | 0xca => Some(5),
+        0xcf | 0xd3 | 0xcb => Some(9),
+        _ => None,
+    }
 }
 
 impl<'de> Reader<'de> {
+    #[inline]
     fn peek(&self) -> Result<u8, Error> {
         self.rest.first().copied().ok_or_else(cut_short)
     }
 
     /// Consumes `tag` if it comes next, and returns whether it did.
+    #[inline]
     fn skip(&mut self, tag: u8) -> bool {
         let Some(rest) = self.rest.strip_prefix(&[tag]) else {
             return false;
@@ -56,6 +66,7 @@ impl<'de> Reader<'de> {
         true
     }
 
+    #[inline]
     fn skip_wrappers(&mut self) {
         while self.skip(tag::SOME) || self.skip(tag::NEWTYPE) {}
     }
@@ -66,11 +77,20 @@ impl<'de> Reader<'de> {
         Ok(*array)
     }
 
+    /// Consumes a number or a bool if one comes next, and returns its bytes.
+    #[inline]
+    fn scalar(&mut self) -> Result<Option<&'de [u8]>, Error> {
+        let Some(len) = scalar_len(self.peek()?) else {
+            return Ok(None);
+        };
+        self.rest.split_off(..len).map(Some).ok_or_else(cut_short)
+    }
+
     fn number<N: DeserializeOwned>(&mut self) -> Result<N, Error> {
-        if !is_scalar(self.peek()?) {
+        let Some(scalar) = self.scalar()? else {
             return Err(Error::custom("a number is missing"));
-        }
-        rmp_serde::from_read(&mut self.rest).map_err(Error::custom)
+        };
+        rmp_serde::from_slice(scalar).map_err(Error::custom)
     }
 
     /// Reads a length, and that many bytes.
@@ -155,8 +175,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if is_scalar(self.peek()?) {
-            let mut scalar = rmp_serde::Deserializer::new(&mut self.rest);
+        if let Some(scalar) = self.scalar()? {
+            let mut scalar = rmp_serde::Deserializer::from_read_ref(scalar);
             return scalar.deserialize_any(visitor).map_err(Error::custom);
         }
 
@@ -236,6 +256,7 @@ struct Members<'a, 'de> {
 }
 
 impl Members<'_, '_> {
+    #[inline]
     fn is_at_end(&self) -> Result<bool, Error> {
         Ok(self.run.is_empty() && self.reader.peek()? == tag::END)
     }

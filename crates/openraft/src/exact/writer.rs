@@ -23,6 +23,7 @@ struct Writer {
 
 impl Writer {
     /// Precedes all output other than the elements of a run.
+    #[inline]
     fn end_run(&mut self) -> Result<(), Error> {
         self.is_element = false;
         if !self.run.is_empty() {
