@@ -65,6 +65,20 @@ macro_rules! tests {
             let remaining = BTreeSet::from([1, 2]);
             nodes[0].change_membership(remaining, false).await.unwrap();
 
+            // So does a purge.
+            let removed = nodes.pop().unwrap();
+            let wait = removed.wait(Some(DEADLINE));
+            let metrics = wait
+                .applied_index_at_least(Some(1), "an entry")
+                .await
+                .unwrap();
+            removed.shutdown().await.unwrap();
+            logs[2]
+                .clone()
+                .purge(metrics.last_applied.unwrap())
+                .await
+                .unwrap();
+
             // The check foresees the refusal of a command, which stops the node, but not its store.
             let store = logs[0].store();
             let foreseen = store.check_space(BulkWrite::Proposal, 100).unwrap_err();
@@ -99,6 +113,7 @@ macro_rules! tests {
 }
 
 mod v0_9 {
+    use openraft::storage::RaftLogStorage;
     use openraft::{BasicNode, Config, Raft};
 
     use super::*;
@@ -118,6 +133,7 @@ mod v0_9 {
 }
 
 mod v0_10 {
+    use openraft_0_10::storage::RaftLogStorage;
     use openraft_0_10::{BasicNode, Config, Raft};
 
     use super::*;
