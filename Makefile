@@ -26,7 +26,7 @@ ENGINE_PROST := --package raft-rocks --package raft-rocks-node --package raft-st
 ALL_PROST := $(ENGINE_PROST) --package raft-rocks-grpc
 
 FUZZ_SECONDS ?= 60
-FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end export envelope
+FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end export envelope openraft_codec
 CRASH_ROUNDS ?= 160
 POWER_CUTS ?= 1000
 IMAGES ?= 600
@@ -102,7 +102,7 @@ growth: setup ## Times the calls of the store, the node and the openraft adapter
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)
 
-fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops wal manifest sst_end export envelope) for FUZZ_SECONDS (60); stops at the first finding
+fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops wal manifest sst_end export envelope openraft_codec) for FUZZ_SECONDS (60); stops at the first finding
 	@scripts/setup fuzz
 	@scripts/fuzz $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
@@ -123,7 +123,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "lints, services without hidden items" cargo clippy --package raft-rocks-server --package raft-rocks-locks $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, smallest tool and nemesis without hidden items of gRPC" cargo clippy --package raft-rocks-ctl --package raft-rocks-grpc-testing --no-default-features $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
-	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features envelope,storage_ops $(LOCKED)
+	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features envelope,openraft_codec,storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "the tool without its features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)

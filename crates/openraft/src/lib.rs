@@ -156,6 +156,9 @@ mod encoding;
 mod error;
 mod exact;
 mod fields;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "openraft-0-9")]
 mod legacy;
 mod log_storage;
