@@ -3,7 +3,7 @@
 //! serde reads an untagged enum as the first variant that fits. It thus reads `Withdraw(Withdraw)`
 //! as an earlier `Deposit(Deposit)` with the same fields, and rounds an `f64` to an earlier `f32`.
 //!
-//! A part that is only dropped or added, as by `skip_deserializing` or `default`, is no such change.
+//! A part that is only dropped or added, as by `skip_deserializing` or `default`, does not count.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -164,7 +164,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
         postcard::to_vec(entry).map_err(|error| match error {
             SerializerError::SeqLengthUnknown => io::Error::other(
-                "postcard needs the length of each sequence and map, which a flattened struct lacks",
+                "postcard needs the length of a sequence or map, which a flattened struct lacks",
             ),
             other => io::Error::other(other),
         })

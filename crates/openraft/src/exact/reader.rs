@@ -1,7 +1,7 @@
 //! Reads a value in the [exact encoding](super).
 //!
-//! A type may have changed since it wrote the value. So `SOME` and `NEWTYPE` are optional for a type
-//! that asks for them, and skipped for a type that asks for anything else.
+//! A type may have changed since it wrote the value. So `SOME` and `NEWTYPE` are optional for a
+//! type that asks for them, and skipped for a type that asks for anything else.
 
 use serde::de::value::{Error, MapAccessDeserializer};
 use serde::de::{
