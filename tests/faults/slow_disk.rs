@@ -152,6 +152,7 @@ fn loop_of_writes_does_not_starve_a_scan_of_owned_rows() {
 
 /// `pause_reclaiming` takes the lock that a backup and each step of the reclaimer take.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the sleep stands for slow I/O")]
 fn loop_of_reclaiming_steps_does_not_starve_a_backup() {
     in_child(test_name!(), 5, |dir, _warnings| {
         let store = RaftStore::open(dir, StoreOptions::default()).unwrap();

@@ -8,6 +8,7 @@ use raft_rocks_memstorage::MemStorage;
 use raft_rocks_testkit::assert_not_starved;
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the sleep stands for slow I/O")]
 fn loop_of_writes_does_not_starve_a_read() {
     let storage = MemStorage::new();
     let slow_write = || {
