@@ -12,8 +12,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
-use crate::exact::Exact;
-use crate::packed::Packed;
 
 /// An encoding of entries of type `T`, for `LogStorage::with_codec`.
 ///
@@ -75,21 +73,6 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
         return Err(Error::invalid("codec", reason));
     }
     Ok(())
-}
-
-/// Decodes the bytes of an entry.
-type Decoder<T> = fn(&[u8]) -> io::Result<T>;
-
-/// Returns the decoder for a name that this crate stores, or that an earlier release has stored.
-pub(crate) fn own_decoder<T: Serialize + DeserializeOwned>(name: &str) -> Option<Decoder<T>> {
-    Some(match name {
-        MessagePack::NAME => |bytes| MessagePack.decode(bytes),
-        Packed::NAME => |bytes| Packed.decode(bytes),
-        Exact::NAME => |bytes| Exact.decode(bytes),
-        Postcard::NAME => |bytes| Postcard.decode(bytes),
-        "@ron" => |bytes| ron::de::from_bytes(bytes).map_err(io::Error::other),
-        _ => return None,
-    })
 }
 
 /// The default codec: [MessagePack](https://msgpack.org) with the names of fields and variants.

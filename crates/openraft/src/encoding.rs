@@ -10,7 +10,8 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use raft_rocks::raft::eraftpb;
 
-use crate::codec::{Codec, MessagePack, Postcard, own_decoder};
+use crate::codec::{Codec, MessagePack, Postcard};
+use crate::decoders::own_decoder;
 use crate::error::{Error, Result};
 use crate::round_trip::{encode_by_default, encode_with};
 use crate::types::{Record, Types};

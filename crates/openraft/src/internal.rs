@@ -5,7 +5,8 @@ use std::io;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{Codec, own_decoder};
+use crate::codec::Codec;
+use crate::decoders::own_decoder;
 use crate::exact::Exact;
 use crate::round_trip::encode_by_default;
 

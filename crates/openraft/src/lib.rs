@@ -152,6 +152,7 @@ mod changes;
 mod codec;
 mod conversion;
 mod copy;
+mod decoders;
 mod encoding;
 mod error;
 mod exact;
