@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::{Error, Result};
 use crate::files::changes::try_hard_link;
 use crate::files::copy::file::copy_through;
+use crate::fork;
 
 /// The size of a part: the most bytes that an [`IncrementalFile`] writes between two syncs.
 const PART_LEN: usize = 4 << 20;
@@ -106,6 +107,7 @@ impl WalActivity {
 ///    file, because a later sync may succeed although the kernel has dropped pages.
 /// 3. The sync of a part waits for busy WALs, but no longer than the sync of the previous part
 ///    took. The pauses thus take at most half of the time.
+/// 4. The child of a fork changes nothing, because it shares the file and its position.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,
@@ -138,7 +140,9 @@ impl IncrementalFile {
     /// Truncates an abandoned file to free its disk space at once. A failure is ignored, because
     /// the later deletion of the file also frees the space.
     pub(crate) fn clear(&self) {
-        let _ = self.file.set_len(0);
+        if !fork::is_child() {
+            let _ = self.file.set_len(0);
+        }
     }
 
     pub(crate) fn sync_all(&self) -> io::Result<()> {
@@ -148,6 +152,7 @@ impl IncrementalFile {
 
 impl Write for IncrementalFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        fork::check().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         if self.unsynced_bytes == PART_LEN {
             self.sync_part()?;
         }

@@ -16,6 +16,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::changes::sync_dir;
 use crate::files::incremental::IncrementalFile;
+use crate::fork;
 use crate::format::record;
 
 /// Writes a snapshot's data to a file. Pass the data through [`io::Write`], and then call
@@ -194,6 +195,7 @@ impl SnapshotWriter {
     /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::GroupDestroyed`] if the group
     /// was destroyed. After any error, the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
+        fork::check()?;
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
             .map_err(|e| Error::io("write", &tmp, e))?;

@@ -1,6 +1,6 @@
 //! A program forks after it has opened a store. Each test has a process of its own.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 
@@ -77,6 +77,29 @@ fn child_is_refused_and_leaves_the_open_store_to_its_parent() {
                 .end,
             5
         );
+    });
+}
+
+/// The writer has its header in a buffer, which a drop would write.
+#[test]
+fn child_cannot_change_a_snapshot_that_its_parent_is_writing() {
+    isolated(test_name!(), |root| {
+        let storage = RaftMachineStorage::create(root.join("store"), unsynced()).unwrap();
+        storage.append(&entries(1..3, 1)).unwrap();
+        let data = vec![7; 1 << 20];
+
+        let writer = storage.stage_snapshot(2, 1, &conf_state(&[1])).unwrap();
+        let mut writer = in_fork(writer, drop);
+        writer.write_all(&data).unwrap();
+        let writer = in_fork(writer, |mut writer| {
+            writer.write_all(&data).unwrap_err();
+            assert_forked(writer.finish());
+        });
+
+        let mut read = Vec::new();
+        let staged = writer.finish().unwrap();
+        staged.open().unwrap().read_to_end(&mut read).unwrap();
+        assert!(read == data);
     });
 }
 
