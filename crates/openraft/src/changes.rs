@@ -3,7 +3,7 @@
 //! serde reads an untagged enum as the first variant that fits. It thus reads `Withdraw(Withdraw)`
 //! as an earlier `Deposit(Deposit)` with the same fields, and rounds an `f64` to an earlier `f32`.
 //!
-//! A part that is only dropped or added, as by `skip_deserializing` or `default`, does not count.
+//! A part that is only dropped with its data, as by `skip_deserializing`, does not count.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -89,7 +89,7 @@ impl fmt::Display for TypeName {
 pub(crate) struct Counts {
     pub names: BTreeMap<TypeName, usize>,
     pub numbers: BTreeMap<Number, usize>,
-    /// The number of values without parts, except for `None`, `()` and the keys of maps.
+    /// The number of values without parts, except for `None`, units and the keys of maps.
     pub leaves: usize,
 }
 
@@ -98,16 +98,14 @@ impl Counts {
     pub(crate) fn changed_name(&self, read: &Counts) -> Option<String> {
         let lost = surplus(&self.names, &read.names);
         let gained = surplus(&read.names, &self.names);
-        let has_same_data = self.leaves == read.leaves;
+        let has_all_data = read.leaves >= self.leaves;
 
         match (lost, gained) {
             (Some(lost), Some(gained)) => Some(format!("its {lost} returns as {gained}")),
-            (Some(lost), None) if has_same_data => {
+            (Some(lost), None) if has_all_data => {
                 Some(format!("its {lost} returns as another type"))
             }
-            (None, Some(gained)) if has_same_data => {
-                Some(format!("a part of another type returns as {gained}"))
-            }
+            (None, Some(gained)) => Some(format!("a part of another type returns as {gained}")),
             _ => None,
         }
     }

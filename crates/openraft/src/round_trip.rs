@@ -29,13 +29,13 @@ impl<T: Serialize + 'static> RoundTrip<T> {
         Ok(RoundTrip { bytes, read, shape })
     }
 
-    /// Refuses a result that lacks a field of `written`, or has another type name or number. This
-    /// is slow, so it runs only if the shapes differ.
+    /// Refuses a result that lacks a field of `written`, or a `Some`, or has another type name or
+    /// number. This is slow, so it runs only if the shapes differ.
     fn check_is_harmless(&self, written: &T) -> io::Result<()> {
         match harmful_change(written, &self.read) {
             None => Ok(()),
             Some(change) => Err(io::Error::other(format!(
-                "{change}, as when an earlier untagged variant fits it"
+                "{change}, as when an earlier untagged variant fits it, or it is not deserialized"
             ))),
         }
     }
@@ -47,13 +47,17 @@ fn harmful_change<T: Serialize>(written: &T, read: &T) -> Option<String> {
         return Some(format!("it returns without its field {field:?}"));
     }
 
+    if Shape::of(written)?.has_empty_some && !Shape::of(read)?.has_empty_some {
+        return Some("its Some(None) or Some(()) returns as None".to_owned());
+    }
+
     let before = Shape::counts_of(written)?;
     let after = Shape::counts_of(read)?;
     if let Some(change) = before.changed_name(&after) {
         return Some(change);
     }
 
-    // A type that writes a nonce or its age has other numbers each time, whatever the codec does.
+    // A type that writes a nonce has other numbers each time, whatever the codec does.
     let change = before.changed_number(&after)?;
     let is_repeatable = Shape::counts_of(written)? == before;
     is_repeatable.then_some(change)

@@ -194,10 +194,7 @@ impl Serializer for &mut Shape {
             }
             self.add_leaf();
         }
-        serialize_unit_struct(name: &'static str) {
-            self.add_name(name, None);
-            self.add_leaf();
-        }
+        serialize_unit_struct(name: &'static str) { self.add_name(name, None) }
         serialize_unit_variant(name: &'static str, _: u32, variant: &'static str) {
             self.add_name(name, Some(variant));
             self.add_leaf();

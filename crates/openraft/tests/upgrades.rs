@@ -520,6 +520,109 @@ async fn number_of_another_width_and_nonce_are_stored() {
     }
 }
 
+openraft::declare_raft_types!(Unequals: D = Unequal, R = ());
+
+/// The variants serialize with different numbers of values.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Unequal {
+    Charge(Charge),
+    Wrapped(Wrapped),
+    Nothing,
+    Stop(Stop),
+    Update(Update),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Charge {
+    amount: u64,
+    #[serde(default)]
+    fee: u64,
+}
+
+/// A flattened struct has no name.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Wrapped {
+    #[serde(flatten)]
+    inner: Withdraw,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Stop;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Update {
+    limit: Option<Option<u8>>,
+    port: Port,
+}
+
+/// Reads as people write it in JSON, and therefore accepts no newtype.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "String")]
+struct Port(String);
+
+impl From<String> for Port {
+    fn from(text: String) -> Self {
+        Port(text)
+    }
+}
+
+#[tokio::test]
+async fn value_that_would_gain_or_lose_a_type_or_a_some_is_refused() {
+    let inner = Withdraw { amount: 5 };
+    let update = Update {
+        limit: Some(None),
+        port: Port("80".to_owned()),
+    };
+
+    for (command, cause) in [
+        (Unequal::Wrapped(Wrapped { inner }), "returns as Charge"),
+        (Unequal::Stop(Stop), "its Stop returns as another type"),
+        (Unequal::Update(update), "returns as None"),
+    ] {
+        let dir = scratch().unwrap();
+        let mut log = LogStorage::<Unequals>::new(group(dir.path())).unwrap();
+
+        let appended = log.blocking_append(entries(0, [command])).await;
+
+        let error = appended.expect_err(cause).to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+openraft::declare_raft_types!(Amounts: D = Amount, R = ());
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Amount {
+    #[serde(deserialize_with = "from_json_number")]
+    lenient: u128,
+    plain: (u128, i128),
+}
+
+fn from_json_number<'de, D: serde::Deserializer<'de>>(reader: D) -> Result<u128, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Json {
+        Number(u64),
+    }
+
+    let Json::Number(number) = Json::deserialize(reader)?;
+    Ok(number.into())
+}
+
+#[tokio::test]
+async fn small_number_of_128_bits_is_stored_for_a_reader_that_knows_only_64() {
+    let dir = scratch().unwrap();
+    let amount = Amount {
+        lenient: 5,
+        plain: (u128::MAX, -5),
+    };
+
+    append::<Amounts>(dir.path(), entries(0, [amount.clone()])).await;
+
+    assert_eq!(read::<Amounts>(dir.path()).await, entries(0, [amount]));
+}
+
 #[derive(Debug)]
 struct Json(&'static str);
 

@@ -190,13 +190,36 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
                 let code: u32 = self.number()?;
                 visitor.visit_char(char::try_from(code).map_err(Error::custom)?)
             }
-            tag::U128 => visitor.visit_u128(u128::from_be_bytes(self.array()?)),
-            tag::I128 => visitor.visit_i128(i128::from_be_bytes(self.array()?)),
+            // Few visitors that accept any value know 128 bits.
+            tag::U128 => match u128::from_be_bytes(self.array()?) {
+                number if let Ok(narrow) = number.try_into() => visitor.visit_u64(narrow),
+                number => visitor.visit_u128(number),
+            },
+            tag::I128 => match i128::from_be_bytes(self.array()?) {
+                number if let Ok(narrow) = number.try_into() => visitor.visit_i64(narrow),
+                number => visitor.visit_i128(number),
+            },
             tag::TEXT => visitor.visit_borrowed_str(self.text()?),
             tag::BYTES => visitor.visit_borrowed_bytes(self.string()?),
             tag::SEQUENCE => self.sequence(visitor),
             tag::MAP => self.members(|pairs| visitor.visit_map(pairs)),
             _ => Err(Error::custom(format_args!("no value begins with {tag:#x}"))),
+        }
+    }
+
+    fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.skip_wrappers();
+        match self.skip(tag::U128) {
+            true => visitor.visit_u128(u128::from_be_bytes(self.array()?)),
+            false => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.skip_wrappers();
+        match self.skip(tag::I128) {
+            true => visitor.visit_i128(i128::from_be_bytes(self.array()?)),
+            false => self.deserialize_any(visitor),
         }
     }
 
@@ -239,7 +262,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     }
 
     unwrapped! {
-        deserialize_bool() deserialize_i128() deserialize_u128() deserialize_f32() deserialize_f64()
+        deserialize_bool() deserialize_f32() deserialize_f64()
         deserialize_char() deserialize_str() deserialize_string() deserialize_identifier()
         deserialize_bytes() deserialize_byte_buf() deserialize_ignored_any()
         deserialize_unit() deserialize_unit_struct(&'static str)
