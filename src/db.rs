@@ -27,7 +27,7 @@
 //! Each uses only those above it, and neither kind of database uses the other.
 //!
 //! - [`rocks`] holds RocksDB's handle, chooses its options, and measures the column families.
-//! - [`incarnation`] tells a store from its copies.
+//! - [`incarnation`] distinguishes a store from its copies.
 //! - [`signals`] passes events and the close between threads.
 //! - [`health`] finds corrupt SST files, and keeps RocksDB from compacting them.
 //! - [`wal`] writes and syncs, and poisons the store after a failure.

@@ -1,4 +1,4 @@
-//! The identity by which a store tells itself from its copies.
+//! The identity that distinguishes a store from its copies.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -139,7 +139,7 @@ impl fmt::Display for CorruptionKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Provenance {
-    /// It is the same store as far as can be told, or its move is
+    /// It is the same store by all signs, or its move is
     /// [confirmed](crate::RaftStore::confirm_move). So is that of a group that has never run.
     Original,
     /// It is a copy in a new directory, and may lack later votes and entries of its original.

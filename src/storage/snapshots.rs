@@ -126,7 +126,7 @@ impl RaftMachineStorage {
     /// [`open_snapshot`](Self::open_snapshot), and the receiver writes it with
     /// [`stage_snapshot`](Self::stage_snapshot). Any handle accepts both forms of a received
     /// snapshot, and refuses a reference without its [file](Batch::staged_snapshot). Received data
-    /// counts as a reference only if it encodes one with the index and term of its own snapshot.
+    /// counts as a reference only if it encodes one with the index and term of that snapshot.
     #[must_use]
     pub fn with_snapshot_references(mut self) -> Self {
         self.payload = SnapshotPayload::Reference;

@@ -123,7 +123,7 @@ impl RaftMachineStorage {
     /// - The node could vote twice. Its id is or can become that of a member, but the group has
     ///   recorded another. Or the node is not the only member, and the store is a
     ///   [restored](crate::RaftStore::restore) backup, or a copy whose move is not
-    ///   [confirmed](crate::RaftStore::confirm_move); [`Error::provenance`] tells which.
+    ///   [confirmed](crate::RaftStore::confirm_move); [`Error::provenance`] says which.
     /// - A driver such as `DurableNode` is running on the group.
     /// - raft-rs refuses `config`, or it has `batch_append`. With that option, raft-rs 0.7 adds
     ///   entries to a queued append even if they do not follow its index (`try_batching`).

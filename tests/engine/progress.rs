@@ -231,7 +231,7 @@ fn no_record_overrides_a_later_write_of_a_state() {
     }
 }
 
-/// The group votes, gets the entry of its new leader, commits it, and goes on in that term.
+/// The group votes, gets the entry of its new leader, commits it, and continues in that term.
 #[test]
 fn election_of_one_group_unpacks_no_group() {
     let dir = scratch().unwrap();

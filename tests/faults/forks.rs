@@ -1,4 +1,4 @@
-//! A program forks after it has opened a store. Each test has a process of its own.
+//! A program forks after it has opened a store. Each test has a separate process.
 
 use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};

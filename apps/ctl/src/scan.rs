@@ -50,7 +50,7 @@ pub struct States {
     pub uncommit: Stored<UncommitIndex>,
     /// [`RecordFault::Missing`] is no fault here: a group can be without a snapshot.
     pub snapshot: Stored<SnapshotRecord>,
-    /// Whether openraft runs the group. It keeps its vote and its members in records of its own.
+    /// Whether openraft runs the group. It keeps its vote and its members in separate records.
     pub is_of_openraft: bool,
 }
 

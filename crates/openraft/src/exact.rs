@@ -1,7 +1,7 @@
 //! A binary encoding with names, for the values that MessagePack would change.
 //!
 //! MessagePack writes `Some(x)` as `x`, so it reads `Some(None)` as `None`. This encoding has a
-//! [`tag`] for each kind of value that serde tells apart when it reads an untagged enum.
+//! [`tag`] for each kind of value that serde distinguishes when it reads an untagged enum.
 //!
 //! ```text
 //! value = number or bool, as in MessagePack

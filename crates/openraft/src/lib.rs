@@ -126,7 +126,7 @@
 //!   default codec warns of them once per process.
 //! - The comparison sees only what `Serialize` shows, and neither text nor bytes. Untagged variants
 //!   that serialize identically, such as `Add { amount: u64 }` and `Remove { amount: u64 }`, cannot
-//!   be told apart, and return as the first one. Give such an enum a tag.
+//!   be distinguished, and return as the first one. Give such an enum a tag.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node
 //!   stops in between, and the leader does not send the snapshot again, replace the node by one
 //!   with a new id. Deleting its data under the old id would lose its vote.

@@ -136,7 +136,7 @@ const fn hash(text: &str) -> u64 {
     hash
 }
 
-/// Defines methods of a `Serializer`. Each adds to the shape the hash of its own name, and then
+/// Defines methods of a `Serializer`. Each adds to the shape the hash of its name, and then
 /// runs its block.
 macro_rules! parts {
     ($this:ident -> $output:ty = $result:expr; $($method:ident($($argument:tt)*) $body:block)*) => {$(

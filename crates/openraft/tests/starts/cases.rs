@@ -1,7 +1,7 @@
 //! One table of starts for all drivers.
 //!
 //! In each case, node 1 runs in all groups of a store and stops. The steps then happen to that
-//! store, and a node starts on the result. Each group starts after an open of its own.
+//! store, and a node starts on the result. Each group starts after a separate open.
 
 use std::fs::File;
 use std::panic::catch_unwind;
@@ -72,7 +72,7 @@ const CASES: &[Case] = &[
     Case(Directory, Member, &[CopyFiles, ConfirmByFile, CopyFiles], 1, [Copied; 3]),
     Case(Directory, Member, &[ConfirmByCall, CopyFiles], 1, [Copied; 3]),
 
-    // openraft tells the store neither its id nor its members.
+    // openraft gives the store neither its id nor its members.
     Case(Directory, Sole,   &[CopyFiles], 1, [Starts, Starts, Copied]),
     Case(Directory, Sole,   &[Restore], 1, [Starts, Restored, Restored]),
     Case(Directory, Member, &[CopyFiles], NEW_ID, [Starts, OtherId, Copied]),

@@ -19,7 +19,7 @@ pub enum Place {
     Directory,
     /// A column family in the application's database.
     Borrowed,
-    /// A file system of its own.
+    /// A separate file system.
     Volume,
     /// An overlay whose directories get other inodes at each mount.
     Overlay,

@@ -163,7 +163,7 @@ fn slow_learner_is_given_up_unless_a_compaction_of_the_rows_fits_too() {
     });
 }
 
-/// The store's reclaimer stands still, so a leader that waits for it keeps the entries.
+/// The store's reclaimer is paused, so a leader that waits for it keeps the entries.
 #[test]
 fn slow_learner_is_given_up_at_once_if_its_entries_exceed_the_state() {
     on_disks_of(mib(2048), 1, |service, disk| {
