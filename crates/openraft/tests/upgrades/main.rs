@@ -1,21 +1,21 @@
 //! Logs that an earlier version of the application has written.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
+mod logs;
+mod lookalikes;
+
 use std::collections::{HashMap, HashSet};
-use std::io::{self, Cursor};
+use std::io::Cursor;
 use std::net::IpAddr;
 use std::path::Path;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{
-    CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, RaftTypeConfig, Vote,
-};
-use raft_rocks_openraft::LogStorage;
-use raft_rocks_openraft::raft_rocks::RaftMachineStorage;
-use raft_rocks_openraft::{Codec, Postcard};
-use raft_rocks_testkit::{scratch, small_files};
-use serde::de::DeserializeOwned;
+use openraft::{RaftLogReader, Vote};
+use raft_rocks_openraft::{LogStorage, Postcard};
+use raft_rocks_testkit::scratch;
 use serde::{Deserialize, Serialize};
+
+use crate::logs::{Json, append, entries, group, log_id, open, read};
 
 openraft::declare_raft_types!(V1: D = Old, R = ());
 openraft::declare_raft_types!(V2: D = New, R = ());
@@ -63,34 +63,6 @@ enum Tagged {
     Json(serde_json::Value),
 }
 
-fn log_id(index: u64) -> LogId<u64> {
-    LogId::new(CommittedLeaderId::new(1, 1), index)
-}
-
-fn entries<C: RaftTypeConfig<NodeId = u64>>(
-    first: u64,
-    commands: impl IntoIterator<Item = C::D>,
-) -> Vec<Entry<C>> {
-    let entry = |(index, command)| Entry {
-        log_id: log_id(index),
-        payload: EntryPayload::Normal(command),
-    };
-    (first..).zip(commands).map(entry).collect()
-}
-
-fn open<C: RaftTypeConfig>(dir: &Path) -> LogStorage<C> {
-    LogStorage::open_or_create(dir, small_files()).unwrap()
-}
-
-async fn read<C: RaftTypeConfig>(dir: &Path) -> Vec<C::Entry> {
-    open::<C>(dir).try_get_log_entries(..).await.unwrap()
-}
-
-async fn append<C: RaftTypeConfig>(dir: &Path, entries: Vec<C::Entry>) {
-    open::<C>(dir).blocking_append(entries).await.unwrap();
-}
-
-/// Regression: postcard read `Touch` as `Delete`, and could not read `Put`.
 #[tokio::test]
 async fn entries_survive_new_variants_and_fields() {
     for (old, new) in [
@@ -145,10 +117,6 @@ async fn undecodable_entry_is_no_corruption() {
         read::<V2>(dir.path()).await,
         entries(0, [New::Wide(7, 0.1)])
     );
-}
-
-fn group(dir: &Path) -> RaftMachineStorage {
-    RaftMachineStorage::open_or_create(dir, small_files()).unwrap()
 }
 
 #[tokio::test]
@@ -418,225 +386,6 @@ async fn value_that_changes_but_keeps_its_fields_is_stored() {
             assert_eq!(appended, Ok(()), "{command:?}");
             assert_eq!(group(dir.path()).log_range().count(), 1);
         }
-    }
-}
-
-openraft::declare_raft_types!(Lookalikes: D = Vec<Lookalike>, R = ());
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-enum Lookalike {
-    Deposit(Deposit),
-    Withdraw(Withdraw),
-    Text(String),
-    Switch(Switch),
-    Single(f32),
-    Double(f64),
-    Count(u64),
-    Named(Named),
-    Flag(bool),
-    Sealed { nonce: Nonce },
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Deposit {
-    amount: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Withdraw {
-    amount: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Switch {
-    Off,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Named(bool);
-
-/// Writes another number each time.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(from = "u64")]
-struct Nonce;
-
-impl From<u64> for Nonce {
-    fn from(_: u64) -> Self {
-        Nonce
-    }
-}
-
-impl Serialize for Nonce {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(fastrand::u64(..))
-    }
-}
-
-/// Regression: a withdrawal was stored with a warning, and applied as a deposit.
-#[tokio::test]
-async fn value_that_would_return_as_another_type_or_number_is_refused() {
-    let withdraw = Lookalike::Withdraw(Withdraw { amount: 5 });
-    for (command, cause) in [
-        (withdraw, "its Withdraw returns as Deposit"),
-        (Lookalike::Switch(Switch::Off), "its Switch::Off returns as"),
-        (Lookalike::Flag(true), "returns as Named"),
-        (Lookalike::Double(0.1), "0.1 returns as 0.10000000149"),
-        (Lookalike::Double(1e-60), "its number 1e-60 returns as"),
-        (Lookalike::Count(16_777_217), "16777217 returns as 16777216"),
-    ] {
-        let dir = scratch().unwrap();
-        let deposit = Lookalike::Deposit(Deposit { amount: 5 });
-        let written = entries(0, [vec![deposit, command]]);
-
-        let default = LogStorage::<Lookalikes>::new(group(dir.path()));
-        let by_default = default.unwrap().blocking_append(written.clone()).await;
-        let json = LogStorage::<Lookalikes>::with_codec(group(dir.path()), Json("json"));
-        let by_json = json.unwrap().blocking_append(written).await;
-
-        for appended in [by_default, by_json] {
-            let error = appended.expect_err(cause).to_string();
-            assert!(error.contains(cause), "{error}");
-        }
-        assert!(group(dir.path()).log_range().is_empty());
-    }
-}
-
-#[tokio::test]
-async fn number_of_another_width_and_nonce_are_stored() {
-    let sealed = Lookalike::Sealed { nonce: Nonce };
-    for (command, expected) in [
-        (Lookalike::Double(-0.5), Lookalike::Single(-0.5)),
-        (Lookalike::Count(7), Lookalike::Single(7.0)),
-        (Lookalike::Count(1000), Lookalike::Single(1000.0)),
-        (sealed.clone(), sealed),
-    ] {
-        let dir = scratch().unwrap();
-
-        append::<Lookalikes>(dir.path(), entries(0, [vec![command]])).await;
-
-        let read = read::<Lookalikes>(dir.path()).await;
-        assert_eq!(read, entries(0, [vec![expected]]));
-    }
-}
-
-openraft::declare_raft_types!(Unequals: D = Unequal, R = ());
-
-/// The variants serialize with different numbers of values.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-enum Unequal {
-    Charge(Charge),
-    Wrapped(Wrapped),
-    Nothing,
-    Stop(Stop),
-    Update(Update),
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Charge {
-    amount: u64,
-    #[serde(default)]
-    fee: u64,
-}
-
-/// A flattened struct has no name.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Wrapped {
-    #[serde(flatten)]
-    inner: Withdraw,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Stop;
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Update {
-    limit: Option<Option<u8>>,
-    port: Port,
-}
-
-/// Reads as people write it in JSON, and therefore accepts no newtype.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(from = "String")]
-struct Port(String);
-
-impl From<String> for Port {
-    fn from(text: String) -> Self {
-        Port(text)
-    }
-}
-
-#[tokio::test]
-async fn value_that_would_gain_or_lose_a_type_or_a_some_is_refused() {
-    let inner = Withdraw { amount: 5 };
-    let update = Update {
-        limit: Some(None),
-        port: Port("80".to_owned()),
-    };
-
-    for (command, cause) in [
-        (Unequal::Wrapped(Wrapped { inner }), "returns as Charge"),
-        (Unequal::Stop(Stop), "its Stop returns as another type"),
-        (Unequal::Update(update), "returns as None"),
-    ] {
-        let dir = scratch().unwrap();
-        let mut log = LogStorage::<Unequals>::new(group(dir.path())).unwrap();
-
-        let appended = log.blocking_append(entries(0, [command])).await;
-
-        let error = appended.expect_err(cause).to_string();
-        assert!(error.contains(cause), "{error}");
-    }
-}
-
-openraft::declare_raft_types!(Amounts: D = Amount, R = ());
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Amount {
-    #[serde(deserialize_with = "from_json_number")]
-    lenient: u128,
-    plain: (u128, i128),
-}
-
-fn from_json_number<'de, D: serde::Deserializer<'de>>(reader: D) -> Result<u128, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Json {
-        Number(u64),
-    }
-
-    let Json::Number(number) = Json::deserialize(reader)?;
-    Ok(number.into())
-}
-
-#[tokio::test]
-async fn small_number_of_128_bits_is_stored_for_a_reader_that_knows_only_64() {
-    let dir = scratch().unwrap();
-    let amount = Amount {
-        lenient: 5,
-        plain: (u128::MAX, -5),
-    };
-
-    append::<Amounts>(dir.path(), entries(0, [amount.clone()])).await;
-
-    assert_eq!(read::<Amounts>(dir.path()).await, entries(0, [amount]));
-}
-
-#[derive(Debug)]
-struct Json(&'static str);
-
-impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
-    fn name(&self) -> &str {
-        self.0
-    }
-
-    fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
-        Ok(serde_json::to_vec(entry)?)
-    }
-
-    fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        Ok(serde_json::from_slice(bytes)?)
     }
 }
 
