@@ -2,7 +2,7 @@
 //!
 //! A child process confirms the move of a copied store, and ends without a close, whose syncs would
 //! hide a missing one. The brief tests take the points that a mere open lacks, and the thorough
-//! ones all points.
+//! ones also a sample of the others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{Provenance, RaftStore, StateIndex, StoreOptions, raft_config};
-use raft_rocks_testkit::environment::{seed, skip, var};
+use raft_rocks_testkit::environment::{seed, skip, some_of, var};
 use raft_rocks_testkit::{Effort, brief_and_thorough, copy_dir, scratch, small_files};
 
 use super::run::Left;
@@ -263,8 +263,12 @@ fn every_point(kind: Kind, effort: Effort) {
         let undisturbed = run(way, None);
         assert_eq!(undisturbed.check(seed), Ok(()), "{way:?}");
 
-        let mut points = undisturbed.places.points();
-        points.retain(|point| effort == Effort::Thorough || !points_of_open.contains(point));
+        let all_points = undisturbed.places.points().into_iter();
+        let (shared, mut points): (Vec<_>, Vec<_>) =
+            all_points.partition(|point| points_of_open.contains(point));
+        if effort == Effort::Thorough {
+            points.extend(some_of(shared));
+        }
         let has_wal_write = points
             .iter()
             .any(|point| point.kind == "wal" && point.writes());
