@@ -157,7 +157,7 @@ mod encoding;
 mod error;
 mod exact;
 mod fields;
-#[cfg(feature = "tools")]
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "openraft-0-9")]
