@@ -4,7 +4,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Message, MessageType};
 use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::{Envelope, Result};
 use raft_rocks_testkit::envelope::Chunk;
@@ -15,7 +15,7 @@ use crate::harness::counters::{PLACES, Place};
 use crate::harness::link::{LINK_KINDS, LinkKind};
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
-use crate::harness::wire::Inspect;
+use crate::harness::wire::{Inspect, envelope_of};
 use crate::harness::{Cluster, Load, Node, assert_refused};
 use crate::heap::peak_bytes;
 
@@ -109,6 +109,32 @@ fn node_joins_a_state_above_the_limit_of_the_transport() {
         cluster.start(LEARNER, Node::restart).unwrap();
         assert_eq!(cluster.count(LEARNER), 1);
     }
+}
+
+/// A rejection from before the transfer arrives just after the acknowledgement of the snapshot.
+///
+/// Regression: the leader offered that snapshot again and again, and sent no entry.
+#[test]
+fn late_rejection_does_not_repeat_an_acknowledged_snapshot() {
+    let mut cluster = in_transfer(1, setup(Place::Memory));
+    let acknowledgement = intercept(&mut cluster, |envelope| {
+        envelope.kind() == Some(MessageType::MsgAppendResponse)
+    });
+
+    let mut rejection = Message::default();
+    rejection.set_msg_type(MessageType::MsgAppendResponse);
+    rejection.from = LEARNER;
+    rejection.to = 1;
+    rejection.term = cluster.node(1).status().term;
+    rejection.index = cluster.node(LEARNER).status().snapshot_index;
+    rejection.reject = true;
+
+    cluster.lose(|_| false);
+    cluster.node(1).step(acknowledgement).unwrap();
+    cluster.node(1).step(envelope_of(rejection)).unwrap();
+    cluster.propose(1);
+
+    cluster.wait_until(|cluster| cluster.count(LEARNER) == 2);
 }
 
 /// Only one of the two nodes has the small limit, as during a rolling change of the option.
