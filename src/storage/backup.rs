@@ -180,8 +180,8 @@ impl RaftStore {
         Ok(())
     }
 
-    /// Waits until the disk of the empty directory `dir` has space for a backup, and sets that
-    /// space aside until the result is dropped.
+    /// Waits until the disk of the empty directory `dir` has space for the SST files and snapshot
+    /// files of a backup, and sets that space aside until the result is dropped.
     fn reserve_space(&self, dir: &Path) -> Result<impl Sized> {
         let usage = self.disk_usage()?;
 
@@ -195,11 +195,9 @@ impl RaftStore {
             copied_bytes += usage.snapshot_bytes;
         }
 
-        // Check that the WALs fit too, but set no space aside for them yet. They may still grow, so
-        // each WAL gets its own reservation when it is copied.
-        let db = &self.inner.db;
-        drop(db.reserve_for_backup(dir, copied_bytes + usage.wal_bytes)?);
-        db.reserve_for_backup(dir, copied_bytes)
+        // The WALs are copied first, each with its own reservation. Their present size says little:
+        // they may still grow, and the files that RocksDB keeps for recycling are not copied.
+        self.inner.db.reserve_for_backup(dir, copied_bytes)
     }
 
     /// Creates the directory `dir`, and copies the database, the sync marker and the snapshot files

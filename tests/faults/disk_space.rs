@@ -320,13 +320,36 @@ fn backup_is_refused_only_if_it_does_not_fit() {
         assert!(!backup.exists());
 
         let backup = disk.mount_point().join("backup");
-        assert!(fits(store.backup(&backup)));
+        store.backup(&backup).unwrap();
 
         leave_free(disk, MIB / 2);
         let backup = disk.mount_point().join("second");
         assert!(!fits(store.backup(&backup)));
         assert!(!backup.exists());
         log.set_hard_state(&hard_state(2, 1, 0)).unwrap();
+    });
+}
+
+/// The log is empty, but its entries have filled several WALs of 4 MiB. A disk of 7 MiB holds only
+/// the current one.
+///
+/// Regression: the WALs that wait for recycling counted too, although no backup copies them.
+#[test]
+fn backup_needs_no_space_for_old_wals() {
+    on_disks_for(Effort::Brief, 256, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        let log = store.group(1).unwrap();
+        for _ in 0..70 {
+            assert!(append_kib(&log, 256));
+            compact_keeping(&log, 0);
+        }
+        until_blocking("the last flush", || {
+            (store.disk_usage().unwrap().log_bytes < MIB).then_some(())
+        });
+
+        let small = Disk::tmpfs(7 * MIB).unwrap();
+        assert!(store.disk_usage().unwrap().wal_bytes > 7 * MIB);
+        store.backup(small.mount_point().join("backup")).unwrap();
     });
 }
 
