@@ -290,7 +290,8 @@ impl SstHealth {
     }
 
     /// Pauses or continues the compactions of the application's families. Running ones finish.
-    pub(crate) fn pause_application(&self, is_paused: bool) {
+    /// Returns whether they were paused before.
+    pub(crate) fn pause_application(&self, is_paused: bool) -> bool {
         let was_paused = self.is_application_paused.swap(is_paused, Ordering::SeqCst);
         if was_paused != is_paused {
             let change = if is_paused {
@@ -321,6 +322,7 @@ impl SstHealth {
             };
             self.set_compactions(family, desired);
         }
+        was_paused
     }
 
     /// Switches RocksDB's automatic compactions of a family on or off.

@@ -74,7 +74,7 @@ impl Space {
         let fits = gate
             .check(&gate.sst_disk, purpose, unreserved_bytes)
             .is_ok();
-        self.health.pause_application(!fits);
+        let was_paused = self.health.pause_application(!fits);
 
         // A flush leads to a pending compaction and then to a running one. Read the counts in this
         // order, so that work which advances meanwhile is not missed.
@@ -88,10 +88,11 @@ impl Space {
             && (any_family_has(NUM_IMMUTABLE_MEM_TABLE) || any_family_has(COMPACTION_PENDING));
 
         // A compaction that is still running keeps its reservation even if the new size does not
-        // fit.
+        // fit. It has none yet if a quick flush has let it begin before this call.
+        let may_be_unreserved = !was_paused && running.automatic_bytes == 0;
         if !may_begin && !any_family_has(NUM_RUNNING_COMPACTIONS) {
             running.automatic_bytes = 0;
-        } else if fits {
+        } else if fits || may_be_unreserved {
             running.automatic_bytes = bytes;
         }
         self.measure_application_copy(&mut running);
