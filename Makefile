@@ -39,6 +39,8 @@ endif
 # A run that includes the thorough variant of a test does not need the brief one.
 SKIP_BRIEF := --skip ::brief
 CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test
+# The dev profile leaves this project's crates unoptimised, which pays only for short runs.
+OPTIMISED := $(foreach crate,raft-rocks raft-rocks-node raft-rocks-testkit,--config profile.dev.package.$(crate).opt-level=1)
 # A test among the targets makes cargo choose the features of `make test`.
 BUILD_CRASH_PROGRAM := $(STAGE) "build" cargo build $(ENGINE) --test demo --bin raft-rocks-crash
 CRASH_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-crash
@@ -140,9 +142,9 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "package" cargo package --package raft-rocks --package raft-rocks-node --package raft-storage-conformance --allow-dirty $(LOCKED)
 
 models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults, and checks the store and the group commit against models
-	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test node nodes_survive -- $(SKIP_BRIEF) --nocapture
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) $(OPTIMISED) --test node nodes_survive -- $(SKIP_BRIEF) --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
-		$(CAMPAIGN) $(ENGINE) --test conformance --test group_commit_model
+		$(CAMPAIGN) $(ENGINE) $(OPTIMISED) --test conformance --test group_commit_model
 
 powercuts: export RAFT_ROCKS_FORBID_SKIPS := true
 powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with further cuts of a borrowed database and controls on each (needs root)
