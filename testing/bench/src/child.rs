@@ -58,7 +58,7 @@ pub fn run(task: &Task) -> Result<()> {
         // Preallocated files are neither part of the log nor written for it.
         prefill: false,
         file_bytes: task.file_bytes,
-        live_bytes: 0,
+        ..Setup::default()
     };
     let contender = contenders::open(task.system.store(), &task.dir, setup)?;
 

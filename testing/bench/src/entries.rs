@@ -1,4 +1,6 @@
-//! The entries to append. Their payloads cannot be compressed.
+//! The entries to append. Their payloads are random bytes, or text.
+
+use std::fmt::Write as _;
 
 use bytes::Bytes;
 use raft_rocks::raft::eraftpb::{Entry, HardState};
@@ -10,20 +12,56 @@ const NOISE_BYTES: usize = 8 << 20;
 /// The distance between the first payloads of two neighbouring lanes.
 const LANE_DISTANCE_BYTES: usize = 65_537;
 
-/// Random bytes, shared by all clients.
+/// The values of the fields of an order that are words.
+const WORDS: [&str; 8] = [
+    "amsterdam",
+    "cancelled",
+    "lima",
+    "new",
+    "osaka",
+    "packed",
+    "paid",
+    "returned",
+];
+
+/// Random contents for the entries, shared by all clients.
 #[derive(Clone)]
 pub struct Noise {
     bytes: Bytes,
 }
 
 impl Noise {
-    /// Creates the bytes; equal seeds give equal bytes.
+    /// Creates bytes that cannot be compressed; equal seeds give equal bytes.
     pub fn new(seed: u64) -> Self {
         let mut bytes = vec![0; NOISE_BYTES];
         fastrand::Rng::with_seed(seed).fill(&mut bytes);
         Noise {
             bytes: bytes.into(),
         }
+    }
+
+    /// Creates commands in JSON, of about 150 bytes each. LZ4 shrinks many of them to a third.
+    pub fn text(seed: u64) -> Self {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut text = String::new();
+        while text.len() < NOISE_BYTES {
+            let [state, city] = [(); 2].map(|()| random.choice(WORDS).unwrap_or_default());
+            let order = random.u32(..100_000_000);
+            let customer = random.u64(..1 << 48);
+            let amount = random.u32(..100_000);
+            let [minute, second] = [(); 2].map(|()| random.u8(..60));
+
+            // A write to a string cannot fail.
+            let _ = write!(
+                text,
+                "{{\"op\":\"put\",\"key\":\"orders/{order:08}\",\"value\":{{\
+                 \"customer\":\"{customer:012x}\",\"state\":\"{state}\",\"city\":\"{city}\",\
+                 \"amount\":{amount},\"updated_at\":\"2026-05-04T09:{minute:02}:{second:02}Z\"}}}}"
+            );
+        }
+
+        text.truncate(NOISE_BYTES);
+        Noise { bytes: text.into() }
     }
 
     /// Returns all bytes.

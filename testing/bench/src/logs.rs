@@ -95,7 +95,7 @@ impl Logs {
             // Preallocation would be part of the measured open.
             prefill: false,
             file_bytes: self.file_bytes,
-            live_bytes: 0,
+            ..Setup::default()
         }
     }
 }

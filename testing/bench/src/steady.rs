@@ -3,6 +3,7 @@
 //! Each run has a process of its own, which may be another build of this program. The contenders
 //! take turns.
 
+mod arrivals;
 mod figures;
 mod policies;
 mod sliding;
@@ -68,6 +69,8 @@ pub struct SteadyArgs {
 enum Load {
     /// Latency of synced appends at a fixed rate, through flushes and deletions
     Paced(sliding::Paced),
+    /// Synced appends at random times, or of clients that return; needs --system raft-rocks,raft-engine-writer
+    Arrivals(arrivals::Arrivals),
     /// Disk use, bytes and CPU time of logs that are appended to and compacted
     Sliding(sliding::Sliding),
     /// Latency of the first synced appends after an open
@@ -178,6 +181,7 @@ pub fn run_load(
     let parse = |more| Load::try_parse_from(format!("steady {load} {more}").split_whitespace());
     let smoke_args = match parse("")? {
         Load::Paced(_) => "--live-mib=3 --written-mib=9 --aged-mib=1 --mib-per-second=1000",
+        Load::Arrivals(_) => "--duration-ms=40 --aged-mib=1",
         Load::Sliding(_) => "--live-mib=1 --written-mib=2",
         Load::FirstWrites(_) => "--appends=3 --aged-mib=1",
         Load::Killed(_) => "--written-mib=1 --levels=1",
@@ -233,6 +237,7 @@ pub fn run(args: &RunArgs) -> Result<()> {
 
     let figures = match serde_json::from_str(&args.load)? {
         Load::Paced(load) => load.run(store, dir)?,
+        Load::Arrivals(load) => load.run(store, dir)?,
         Load::Sliding(load) => load.run(store, dir)?,
         Load::FirstWrites(load) => load.run(store, dir)?,
         Load::Killed(load) if args.prepare => return load.prepare(store, dir),

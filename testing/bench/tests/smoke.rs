@@ -106,9 +106,9 @@ fn volume_scenarios_need_a_directory_and_describe_it() {
     let output = compare(dir.path(), &flags);
     assert!(output.status.success(), "{output:?}");
 
-    // Four scenarios have four systems, and the restart has two.
+    // Four scenarios have four systems, the two with text have three, and four others have two.
     let results = results(dir.path());
-    assert_eq!(entrants(&results).len(), 18);
+    assert_eq!(entrants(&results).len(), 30);
     check_figures(&results, |scenario| scenario.starts_with("volume"));
     let description = format!("network volume: {}.", file_system(&volume));
     assert!(results.setting.ends_with(&description), "{results}");

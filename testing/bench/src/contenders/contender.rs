@@ -19,6 +19,8 @@ pub struct Setup {
     pub file_bytes: u64,
     /// Size of the entries that sliding logs keep, or 0.
     pub live_bytes: u64,
+    /// Whether the entries are text, which the users of each contender would let it compress.
+    pub has_text: bool,
 }
 
 impl Default for Setup {
@@ -30,6 +32,7 @@ impl Default for Setup {
             prefill: false,
             file_bytes: 64 << 20,
             live_bytes: 0,
+            has_text: false,
         }
     }
 }
@@ -40,10 +43,9 @@ impl Setup {
     pub fn sliding(groups: u64, live_bytes: u64) -> Self {
         Setup {
             groups,
-            synced: true,
-            prefill: false,
             file_bytes: live_bytes.clamp(16 << 20, 64 << 20),
             live_bytes,
+            ..Setup::default()
         }
     }
 

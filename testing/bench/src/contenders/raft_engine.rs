@@ -34,27 +34,38 @@ impl RaftEngine {
 
 /// Opens the engine with the best settings for this comparison.
 pub fn open(dir: &Path, setup: Setup) -> Result<Engine> {
+    // Text takes a third of the space. Smaller files are then reused after as many entries.
+    let shrinkage = if setup.has_text { 3 } else { 1 };
+    let file_bytes = setup.file_bytes / shrinkage;
+    let live_bytes = setup.live_bytes / shrinkage;
+
     // A purge near the size of the logs saves space, but its rewrites delay syncs.
     let spare_bytes = if setup.synced {
-        setup.live_bytes
+        live_bytes
     } else {
-        setup.live_bytes / 4
+        live_bytes / 4
+    };
+
+    // The default compresses each batch of 8 KiB or more, which only costs time with random bytes.
+    let batch_compression_threshold = if setup.has_text {
+        Config::default().batch_compression_threshold
+    } else {
+        ReadableSize(0)
     };
 
     let config = Config {
         dir: dir.to_string_lossy().into_owned(),
-        // Payloads cannot be compressed; the default tries for each batch over 8 KiB.
-        batch_compression_threshold: ReadableSize(0),
+        batch_compression_threshold,
         // The files have at most half the default size, because a run should write only into reused
         // files, which must exist before.
-        target_file_size: ReadableSize(setup.file_bytes),
+        target_file_size: ReadableSize(file_bytes),
         // With the default of 10 GB a run would never reuse a file. The longest log still fits.
-        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes + spare_bytes)),
+        purge_threshold: ReadableSize((4 * file_bytes).max(live_bytes + spare_bytes)),
         enable_log_recycle: true,
         // Syncs of preallocated files write no metadata. Measurements of the open disable this
         // option, because they would include the allocation.
         prefill_for_recycle: setup.prefill,
-        prefill_limit: setup.prefill.then_some(ReadableSize(2 * setup.file_bytes)),
+        prefill_limit: setup.prefill.then_some(ReadableSize(2 * file_bytes)),
         ..Config::default()
     };
     Engine::open(config).context("opening raft-engine")

@@ -36,8 +36,12 @@ impl RocksdbBatch {
         // A sync of the WAL must not wait until the disk has written a whole SST file.
         let mut options =
             options.get_options_from_string("bytes_per_sync=524288;strict_bytes_per_sync=true")?;
-        // Payloads cannot be compressed.
-        options.set_compression_type(DBCompressionType::None);
+        // Compression only costs time with random bytes.
+        options.set_compression_type(if setup.has_text {
+            DBCompressionType::Lz4
+        } else {
+            DBCompressionType::None
+        });
 
         // Reads cover many entries.
         let mut table = BlockBasedOptions::default();

@@ -97,7 +97,7 @@ pub fn open(run: &Run, store: Store, dir: &Path, groups: u64) -> Result<Instance
         synced: true,
         prefill: true,
         file_bytes: settings.file_bytes,
-        live_bytes: 0,
+        ..Setup::default()
     };
     let dir = new_dir(dir)?;
     let contender = contenders::open(store, dir.path(), setup)?;

@@ -44,6 +44,7 @@ pub enum Kind {
 }
 
 const ENGINES: &[System] = &[System::RaftRocks, System::RaftEngine];
+const SUBMITTERS: &[System] = &[System::RaftRocks, System::RaftEngineWriter];
 const DATABASES: &[System] = &[System::RocksdbTuned, System::RocksdbUntuned];
 const STORES: &[System] = &[
     System::RaftRocks,
@@ -51,11 +52,21 @@ const STORES: &[System] = &[
     System::RocksdbTuned,
     System::RocksdbUntuned,
 ];
+const COMPRESSORS: &[System] = &[System::RaftRocks, System::RaftEngine, System::RocksdbTuned];
 const OPENERS: &[System] = &[
     System::RaftRocks,
     System::RaftRocksQuick,
     System::RaftEngine,
 ];
+
+// These loads run both on the disk and on the network volume.
+const FEW_ARRIVALS: &str = "arrivals --per-second=500";
+const MANY_ARRIVALS: &str = "arrivals --per-second=4000";
+const RETURNING_CLIENTS: &str = "arrivals --clients=32";
+const SMALL_TEXTS: &str = "paced --text --entry-bytes=512 --live-mib=64 --aged-mib=448 \
+                           --written-mib=832 --mib-per-second=0 --append-kib=512";
+const LARGE_TEXTS: &str = "paced --text --entry-bytes=16384 --live-mib=64 --aged-mib=448 \
+                           --written-mib=832 --mib-per-second=0 --append-kib=512";
 
 const fn scenario(name: &'static str, kind: Kind) -> Scenario {
     Scenario { name, kind }
@@ -126,6 +137,27 @@ pub const SCENARIOS: &[Scenario] = &[
         ),
     ),
     scenario(
+        "steady_unapplied_killed",
+        Kind::Steady(
+            "killed --groups=64 --live-mib=500 --written-mib=500 --levels=1 --unapplied",
+            ENGINES,
+        ),
+    ),
+    scenario(
+        "steady_arrivals_500",
+        Kind::Steady(FEW_ARRIVALS, SUBMITTERS),
+    ),
+    scenario(
+        "steady_arrivals_4000",
+        Kind::Steady(MANY_ARRIVALS, SUBMITTERS),
+    ),
+    scenario(
+        "steady_clients_32",
+        Kind::Steady(RETURNING_CLIENTS, SUBMITTERS),
+    ),
+    scenario("steady_text_512", Kind::Steady(SMALL_TEXTS, COMPRESSORS)),
+    scenario("steady_text_16k", Kind::Steady(LARGE_TEXTS, COMPRESSORS)),
+    scenario(
         "volume_young",
         Kind::Volume("first-writes --entry-bytes=4096 --appends=300", STORES),
     ),
@@ -152,6 +184,20 @@ pub const SCENARIOS: &[Scenario] = &[
         ),
     ),
     scenario("volume_killed", Kind::Volume("killed", ENGINES)),
+    scenario(
+        "volume_arrivals_500",
+        Kind::Volume(FEW_ARRIVALS, SUBMITTERS),
+    ),
+    scenario(
+        "volume_arrivals_4000",
+        Kind::Volume(MANY_ARRIVALS, SUBMITTERS),
+    ),
+    scenario(
+        "volume_clients_32",
+        Kind::Volume(RETURNING_CLIENTS, SUBMITTERS),
+    ),
+    scenario("volume_text_512", Kind::Volume(SMALL_TEXTS, COMPRESSORS)),
+    scenario("volume_text_16k", Kind::Volume(LARGE_TEXTS, COMPRESSORS)),
 ];
 
 impl Scenario {

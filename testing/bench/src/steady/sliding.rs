@@ -39,7 +39,13 @@ pub struct Paced {
     /// Rate of the appends; 0 is unlimited
     #[arg(long, value_name = "MIB", default_value_t = 25, value_parser = value_parser!(u64).range(0..=MIB))]
     mib_per_second: u64,
-    /// Size of an append, which has entries of 4 KiB
+    /// Size of an entry's data
+    #[arg(long, value_name = "BYTES", default_value_t = 4 << 10, value_parser = value_parser!(u64).range(1..=4 * MIB))]
+    entry_bytes: u64,
+    /// Fill the entries with JSON instead of random bytes, and let the peers compress them
+    #[arg(long)]
+    text: bool,
+    /// Size of an append, which has at least one entry
     #[arg(long, value_name = "KIB", default_value_t = 128, value_parser = value_parser!(u64).range(4..=4096))]
     append_kib: u64,
     /// Size of the first entries, whose appends count neither for the rate nor for the latencies
@@ -55,7 +61,8 @@ impl Paced {
             live_mib: self.live_mib,
             written_mib: self.written_mib,
             mib_per_second: self.mib_per_second,
-            entry_bytes: 4 << 10,
+            entry_bytes: self.entry_bytes,
+            text: self.text,
             append_bytes: self.append_kib << 10,
         };
         let aging_appends = self.aged_mib * MIB / load.bytes_of(1);
@@ -102,6 +109,9 @@ pub struct Sliding {
     /// Size of an append, which has at least one entry
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = value_parser!(u64).range(1..=4 * MIB))]
     append_bytes: u64,
+    /// Fill the entries with JSON instead of random bytes, and let the peers compress them
+    #[arg(long)]
+    text: bool,
 }
 
 /// The results of a load.
@@ -129,7 +139,10 @@ impl Sliding {
     }
 
     fn setup(&self) -> Setup {
-        Setup::sliding(self.groups, self.live_mib * MIB)
+        Setup {
+            has_text: self.text,
+            ..Setup::sliding(self.groups, self.live_mib * MIB)
+        }
     }
 
     fn entries_per_append(&self) -> u64 {
@@ -161,6 +174,12 @@ impl Sliding {
             "some groups would never append; raise --live-mib"
         );
 
+        let noise = if self.text {
+            Noise::text(1)
+        } else {
+            Noise::new(1)
+        };
+
         let written_before = disk::bytes_passed_to_write()?;
         let read_before = disk::bytes_read()?;
         let requests_before = disk::requests(dir);
@@ -180,7 +199,7 @@ impl Sliding {
                 scope.spawn(|| repeat(PURGE_INTERVAL, purging_end, || contender.purge())),
             ];
 
-            let appended = self.append_all(contender);
+            let appended = self.append_all(contender, &noise);
             drop(keep_measuring);
             drop(keep_purging);
             threads.into_iter().try_for_each(join).and(appended)
@@ -208,8 +227,7 @@ impl Sliding {
 
     /// Returns an empty log for each group. The first `busy` groups keep `kept` entries each, and
     /// the others never compact.
-    fn new_logs(&self, busy: u64, kept: u64) -> Vec<Log> {
-        let noise = Noise::new(1);
+    fn new_logs(&self, noise: &Noise, busy: u64, kept: u64) -> Vec<Log> {
         let mut random = fastrand::Rng::with_seed(1);
 
         let compaction_interval = kept.div_ceil(10);
@@ -232,11 +250,15 @@ impl Sliding {
     }
 
     /// Returns the times of the appends, and the most bytes that were live at once.
-    fn append_all(&self, contender: &dyn Contender) -> Result<(Vec<Range<Instant>>, u64)> {
+    fn append_all(
+        &self,
+        contender: &dyn Contender,
+        noise: &Noise,
+    ) -> Result<(Vec<Range<Instant>>, u64)> {
         let busy = self.groups - self.groups / 16;
         let count = self.entries_per_append();
         let kept = (self.live_mib * MIB / self.entry_bytes / busy).max(1);
-        let mut logs = self.new_logs(busy, kept);
+        let mut logs = self.new_logs(noise, busy, kept);
 
         let mut idle_groups = busy..self.groups;
         let mut busy_groups = (0..busy).cycle();

@@ -49,7 +49,7 @@ impl FirstWrites {
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
         let contender = contenders::open(store, dir, Setup::sliding(1, 1 << 20))?;
         let mut source = Source::new(Noise::new(1), 0);
-        self.age(&*contender, &mut source)?;
+        age(&*contender, &mut source, self.aged_mib)?;
 
         let requests_before = disk::requests(dir);
         let mut entries = Vec::new();
@@ -75,24 +75,24 @@ impl FirstWrites {
         );
         Ok(figures)
     }
+}
 
-    /// Appends `aged_mib` to a log that keeps 1 MiB, and waits for the end of the background work.
-    fn age(&self, contender: &dyn Contender, source: &mut Source) -> Result<()> {
-        let start = Instant::now();
-        let mut entries = Vec::new();
-        for _ in 0..self.aged_mib {
-            let hard_state = source.hard_state();
-            source.fill(&mut entries, 256, 4 << 10);
-            contender.append(0, &mut entries, Some(&hard_state))?;
+/// Appends `mib` to group 0, which keeps 1 MiB, and waits for the end of the background work.
+pub fn age(contender: &dyn Contender, source: &mut Source, mib: u64) -> Result<()> {
+    let start = Instant::now();
+    let mut entries = Vec::new();
+    for _ in 0..mib {
+        let hard_state = source.hard_state();
+        source.fill(&mut entries, 256, 4 << 10);
+        contender.append(0, &mut entries, Some(&hard_state))?;
 
-            contender.set_applied(0, hard_state.commit)?;
-            contender.compact(0, hard_state.commit + 1)?;
-            contender.purge()?;
-        }
-
-        disk::settled(start.elapsed() / 2)?;
-        Ok(())
+        contender.set_applied(0, hard_state.commit)?;
+        contender.compact(0, hard_state.commit + 1)?;
+        contender.purge()?;
     }
+
+    disk::settled(start.elapsed() / 2)?;
+    Ok(())
 }
 
 #[derive(Args, Clone, Copy, Serialize, Deserialize)]
