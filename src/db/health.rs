@@ -20,6 +20,7 @@
 pub(crate) mod scrub;
 pub(crate) mod suspensions;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -57,6 +58,8 @@ pub(crate) struct SstHealth {
     on_corruption: Option<CorruptionCallback>,
     /// The number of reads that have failed for corruption.
     findings: AtomicU64,
+    /// The groups in which such a read has failed since the open.
+    suspect_groups: Mutex<BTreeSet<u64>>,
     /// The time at which the scrub last read the column family of the states.
     states_scrubbed_at: Mutex<Option<Instant>>,
 }
@@ -75,6 +78,7 @@ impl SstHealth {
             is_application_paused: AtomicBool::new(false),
             on_corruption,
             findings: AtomicU64::new(0),
+            suspect_groups: Mutex::default(),
             states_scrubbed_at: Mutex::default(),
         })
     }
@@ -159,6 +163,7 @@ impl SstHealth {
         new_error: Option<&Error>,
     ) {
         self.findings.fetch_add(1, Ordering::Relaxed);
+        self.suspect_groups.lock().extend(group);
 
         if let Some(callback) = &self.on_corruption
             && let Some(error) = new_error
@@ -174,6 +179,11 @@ impl SstHealth {
     /// Returns the number of reads that have failed for corruption.
     pub(crate) fn findings(&self) -> u64 {
         self.findings.load(Ordering::Relaxed)
+    }
+
+    /// Returns the groups in which a read has found corruption, even if they are intact again.
+    pub(crate) fn suspect_groups(&self) -> BTreeSet<u64> {
+        self.suspect_groups.lock().clone()
     }
 
     /// Suspends the compactions of a corrupt family, and records the corruption for the next open.
@@ -302,6 +312,7 @@ impl SstHealth {
             log::info!("the compactions of the application's column families {change}");
             self.update_compactions(self.families.of_application());
         }
+        was_paused
     }
 
     /// Switches compactions off in each of these families that is suspended, and on in the others,
@@ -322,7 +333,6 @@ impl SstHealth {
             };
             self.set_compactions(family, desired);
         }
-        was_paused
     }
 
     /// Switches RocksDB's automatic compactions of a family on or off.

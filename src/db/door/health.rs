@@ -1,5 +1,7 @@
 //! The failures of a database: its poison, its slow calls, and its corrupt SST files.
 
+use std::collections::BTreeSet;
+
 use super::Db;
 use crate::db::health::SstCorruption;
 use crate::db::health::scrub::ScrubPosition;
@@ -83,6 +85,11 @@ impl Db {
     /// Returns the number of reads that have failed for corruption.
     pub(crate) fn corruption_findings(&self) -> u64 {
         self.parts().health.findings()
+    }
+
+    /// Returns the groups in which a read has found corruption, even if they are intact again.
+    pub(crate) fn suspect_groups(&self) -> BTreeSet<u64> {
+        self.parts().health.suspect_groups()
     }
 
     /// Reads about `bytes_max` bytes of SST files. Returns the position of the next step, or `None`
