@@ -34,31 +34,24 @@ use crate::format::write_batch::EncodedBatch;
 use crate::metrics;
 use crate::thread::{join, spawn};
 use demand::{Demand, SyncNeed};
-use journal::{Backlog, Journal, Wait};
+use journal::{Backlog, Journal};
 use queue::{CommitQueue, Limits};
 pub(crate) use request::Caller;
 use request::{OnDone, Request};
 use state::CommitStats;
 use waiters::Size;
 
-/// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
+/// The queue's means of synchronisation. `tests/group_commit_model` replaces them with those of its
 /// model checker.
 pub(crate) mod sync {
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard};
     pub(crate) use std::sync::atomic::{AtomicU64, Ordering};
+    pub(crate) use std::thread::yield_now;
 }
 
 /// The most bytes merged into one write. A sync has to wait for the write before it, and a
 /// megabyte takes about as long to write as a sync does.
 const MERGE_BYTES_MAX: usize = 1 << 20;
-
-/// After an acknowledgement, the committer waits for the next writes of the same callers. It waits
-/// at most the duration of a sync divided by this number, which bounds the cost if none arrives.
-const SYNC_TO_WAIT_RATIO: u64 = 2;
-
-/// The committer spins for this part of the wait, and sleeps for the rest. A shorter sleep would
-/// not be precise, because Linux lets a timer expire up to 50 us late.
-const SPIN_TIME_MAX: Duration = Duration::from_micros(50);
 
 /// The approximate number of recent durations that a moving average reflects.
 const AVERAGE_WINDOW: u64 = 8;
@@ -81,9 +74,6 @@ struct DatabaseJournal {
     db: Arc<Db>,
     /// The moving average duration of a sync, in nanoseconds.
     sync_nanos: AtomicU64,
-    /// The time at which the committer began to wait for writers, in nanoseconds since
-    /// `created_at`.
-    wait_start_nanos: AtomicU64,
     created_at: Instant,
 }
 
@@ -92,7 +82,6 @@ impl DatabaseJournal {
         DatabaseJournal {
             db,
             sync_nanos: AtomicU64::new(0),
-            wait_start_nanos: AtomicU64::new(0),
             created_at: Instant::now(),
         }
     }
@@ -109,18 +98,6 @@ fn update_average(average: &AtomicU64, nanos: u64) {
     let old = average.load(Ordering::Relaxed);
     let new = old - old / AVERAGE_WINDOW + nanos / AVERAGE_WINDOW;
     average.store(new, Ordering::Relaxed);
-}
-
-/// Decides whether the committer spins, sleeps or stops waiting for further writes. `waited` is the
-/// duration of the wait so far, and `limit` is its maximum.
-fn next_wait(waited: Duration, limit: Duration) -> Wait {
-    if waited >= limit {
-        Wait::End
-    } else if waited < SPIN_TIME_MAX {
-        Wait::Spin
-    } else {
-        Wait::Sleep(limit - waited)
-    }
 }
 
 fn nanos_since(start: Instant) -> u64 {
@@ -174,21 +151,12 @@ impl Journal for DatabaseJournal {
         self.db.poisoned()
     }
 
-    /// Yields the CPU once, and returns how the committer goes on waiting for further writes. The
-    /// whole wait is limited to a fraction of the average duration of a sync. `round` counts the
-    /// calls of one wait from 0.
-    fn pause(&self, round: u32) -> Wait {
-        let now = nanos_since(self.created_at);
+    fn now(&self) -> Duration {
+        self.created_at.elapsed()
+    }
 
-        // The first round begins a new wait.
-        if round == 0 {
-            self.wait_start_nanos.store(now, Ordering::Relaxed);
-        }
-
-        thread::yield_now();
-        let waited = now - self.wait_start_nanos.load(Ordering::Relaxed);
-        let limit = self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT_RATIO;
-        next_wait(Duration::from_nanos(waited), Duration::from_nanos(limit))
+    fn sync_time(&self) -> Duration {
+        Duration::from_nanos(self.sync_nanos.load(Ordering::Relaxed))
     }
 
     fn backlog_is(&self, backlog: Backlog) {
@@ -299,6 +267,7 @@ impl GroupCommit {
             db,
             disk_bytes,
             size,
+            entries: demand.entries,
             caller,
         })
     }
@@ -370,6 +339,7 @@ pub(crate) struct Reserved<'a> {
     db: &'a Db,
     disk_bytes: u64,
     size: Size,
+    entries: usize,
     caller: Caller,
 }
 
@@ -402,6 +372,7 @@ impl Reserved<'_> {
                 disk_bytes: reserved.disk_bytes,
             }),
             size: reserved.size,
+            entries: reserved.entries,
             sync: reserved.commits.needs_sync(sync),
             caller: reserved.caller,
         }
@@ -497,6 +468,7 @@ fn barrier(queue: &CommitQueue<DatabaseJournal>, sync: bool) -> Result<()> {
     let request = Request {
         changes: None,
         size,
+        entries: 0,
         sync,
         caller: Caller::Waits,
     };
@@ -592,9 +564,9 @@ mod tests {
     struct SteppedJournal {
         events: Sender<Event>,
         write_may_end: sync::Mutex<Receiver<()>>,
-        /// The result of each pause.
-        wait: Wait,
-        pauses: Arc<AtomicU64>,
+        /// The readings of the clock, each of which advances it by a second.
+        readings: Arc<AtomicU64>,
+        sync_time: Duration,
     }
 
     impl Journal for SteppedJournal {
@@ -617,9 +589,12 @@ mod tests {
             unreachable!("nothing fails")
         }
 
-        fn pause(&self, _: u32) -> Wait {
-            self.pauses.fetch_add(1, Ordering::Relaxed);
-            self.wait
+        fn now(&self) -> Duration {
+            Duration::from_secs(self.readings.fetch_add(1, Ordering::Relaxed))
+        }
+
+        fn sync_time(&self) -> Duration {
+            self.sync_time
         }
     }
 
@@ -631,6 +606,7 @@ mod tests {
                 bytes: 1,
                 is_bounded: true,
             },
+            entries: 1,
             sync: false,
             caller: Caller::Waits,
         }
@@ -673,30 +649,19 @@ mod tests {
         raft_rocks_testkit::until_blocking("the queue gets there", || condition().then_some(()));
     }
 
-    /// Regression: the committer spun for half of each sync, which took a third of a core on a slow
-    /// disk.
-    #[test]
-    fn spinning_does_not_grow_with_the_time_of_a_sync() {
-        for limit in [1, 100].map(Duration::from_millis) {
-            let rest = limit - SPIN_TIME_MAX;
-            assert_eq!(next_wait(Duration::ZERO, limit), Wait::Spin);
-            assert_eq!(next_wait(SPIN_TIME_MAX, limit), Wait::Sleep(rest));
-            assert_eq!(next_wait(limit, limit), Wait::End);
-        }
-    }
-
-    /// Two callers are acknowledged together, and submit again one after the other. The committer
-    /// must sleep until the second has submitted, and then write both requests at once.
+    /// Two callers are acknowledged together, and write again one after the other. The committer
+    /// must sleep until the second has come, and then write both requests at once. The first may
+    /// block, and must then not sync alone although the queue is idle.
     #[test]
     fn last_expected_writer_wakes_the_sleeping_committer() {
         let (event_sender, events) = channel();
         let (end_write, write_may_end) = channel();
-        let pauses = Arc::new(AtomicU64::new(0));
+        let readings = Arc::new(AtomicU64::new(0));
         let journal = SteppedJournal {
             events: event_sender,
             write_may_end: sync::Mutex::new(write_may_end),
-            wait: Wait::Sleep(Duration::from_secs(3600)),
-            pauses: Arc::clone(&pauses),
+            readings: Arc::clone(&readings),
+            sync_time: Duration::from_hours(2),
         };
         let limits = Limits {
             bytes_max: 100,
@@ -704,18 +669,16 @@ mod tests {
         };
         let queue = Arc::new(CommitQueue::new(journal, limits));
 
-        let submit = |changes| {
-            let request = Request {
-                sync: true,
-                ..request(changes)
-            };
-            enqueue(&queue, request, Box::new(drop));
+        let synced = |changes| Request {
+            sync: true,
+            ..request(changes)
         };
+        let submit = |changes| enqueue(&queue, synced(changes), Box::new(drop));
         let expect_shared_sync = || {
             assert_eq!(next_event(&events), Event::Write(vec!["first", "second"]));
             end_write.send(()).unwrap();
             assert_eq!(next_event(&events), Event::Sync);
-            wait_until(|| queue.backlog().writes == 0);
+            wait_until(|| queue.is_idle());
         };
 
         submit("first");
@@ -724,12 +687,17 @@ mod tests {
         let committer = thread::spawn(move || committer_queue.run_committer());
         expect_shared_sync();
 
-        submit("first");
-        wait_until(|| pauses.load(Ordering::Relaxed) > 0);
+        let (blocking_queue, first) = (Arc::clone(&queue), synced("first"));
+        queue.reserve(first.size).unwrap();
+        let blocking_caller = thread::spawn(move || blocking_queue.commit(first));
+
+        // The committer reads the clock to begin its spin, to end it, and to begin its sleep.
+        wait_until(|| readings.load(Ordering::Relaxed) == 3);
         submit("second");
         expect_shared_sync();
-        assert_eq!(pauses.load(Ordering::Relaxed), 1);
+        assert_eq!(readings.load(Ordering::Relaxed), 3);
 
+        blocking_caller.join().unwrap().unwrap();
         queue.close();
         committer.join().unwrap().unwrap();
     }
@@ -756,8 +724,8 @@ mod tests {
         let journal = SteppedJournal {
             events: event_sender,
             write_may_end,
-            wait: Wait::End,
-            pauses: Arc::default(),
+            readings: Arc::default(),
+            sync_time: Duration::ZERO,
         };
         let queue = Arc::new(CommitQueue::new(journal, limits));
 
@@ -857,8 +825,12 @@ mod tests {
             "refusal"
         }
 
-        fn pause(&self, _: u32) -> Wait {
-            Wait::End
+        fn now(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn sync_time(&self) -> Duration {
+            Duration::ZERO
         }
     }
 
@@ -887,6 +859,7 @@ mod tests {
             inline_queue.commit(Request {
                 changes: None,
                 size,
+                entries: 0,
                 sync: true,
                 caller: Caller::Waits,
             })
@@ -896,6 +869,7 @@ mod tests {
         let failing = Request {
             changes: Some(()),
             size,
+            entries: 0,
             sync: false,
             caller: Caller::Writes,
         };

@@ -20,6 +20,8 @@ pub(crate) enum SyncNeed {
 pub(crate) struct Demand {
     /// The estimated size of the encoded write.
     pub bytes: usize,
+    /// The number of log entries, by which the committer decides how long a sync waits.
+    pub entries: usize,
     /// The check of the disk space for these bytes, if they have entries or snapshot data.
     pub bulk: Option<BulkWrite>,
     /// The memtable bytes of the application's data: its rows and its metadata records.
@@ -34,6 +36,7 @@ impl Demand {
     pub(crate) fn plus(self, other: Demand) -> Demand {
         Demand {
             bytes: self.bytes + other.bytes,
+            entries: self.entries + other.entries,
             // `BulkWrite` is ordered by the free disk space that a write needs, so the maximum
             // selects the strictest check.
             bulk: self.bulk.max(other.bulk),

@@ -18,27 +18,17 @@ pub(crate) trait Journal {
     /// Returns the error of every request after the first failure.
     fn refusal(&self) -> Self::Error;
 
-    /// Yields to other threads for a moment while the committer waits for more requests, and
-    /// returns how the wait goes on. `round` counts the pauses of this wait from 0.
-    fn pause(&self, round: u32) -> Wait;
+    /// Returns the time since a fixed moment.
+    fn now(&self) -> Duration;
+
+    /// Returns the usual duration of a sync.
+    fn sync_time(&self) -> Duration;
 
     /// Reports the backlog after each change of it, in order.
     fn backlog_is(&self, _backlog: Backlog) {}
 
     /// Reports that a caller has to wait for capacity.
     fn stalled(&self) {}
-}
-
-/// The next step of the committer's wait for more requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wait {
-    /// The committer looks for the requests again, because they may arrive sooner than a sleeping
-    /// thread wakes up.
-    Spin,
-    /// The committer sleeps until the requests have arrived, but at most for this time.
-    Sleep(Duration),
-    /// Waiting any longer would cost more than it saves.
-    End,
 }
 
 /// The writes that wait in the queue.

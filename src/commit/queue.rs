@@ -16,10 +16,11 @@
 //! # Threads
 //! There are two roles, each held by one thread at a time: [`Writing`], and [`Completing`], which
 //! covers syncs and acknowledgements.
-//! - The committer, a thread of the store, takes both roles in turn. Before a sync it briefly
-//!   [gathers](super::gathering) the callers that it has just acknowledged.
-//! - A blocking caller takes both roles itself if the queue is idle. This *inline* commit saves two
-//!   switches of threads, which on a RAM disk nearly triples the rate of one group.
+//! - The committer, a thread of the store, takes both roles in turn. Before a sync it
+//!   [gathers](super::gathering) further entries, as long as that pays.
+//! - A blocking caller takes both roles itself if the queue is idle and expects no other caller.
+//!   This *inline* commit saves two switches of threads, which on a RAM disk nearly triples the
+//!   rate of one group.
 //! - A caller that needs its write written but not synced takes the writing role whenever it is
 //!   free, also during a sync.
 //!
@@ -57,14 +58,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::completion::Completion;
-use super::gathering::WRITES_AT_ONCE_MIN;
-use super::journal::{Backlog, Journal, Wait};
+use super::gathering::Step;
+use super::journal::{Backlog, Journal};
 use super::request::{Accepted, Caller, OnDone, Request};
 use super::state::{CommitStats, Completing, NO_SYNC_HELD, Phase, QueueState, Writing};
-use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
+use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering, yield_now};
 use super::waiters::{Place, Size};
 
 type Locked<'a, J> = MutexGuard<'a, QueueState<J>>;
+
+/// The committer writes this many queued requests even while it gathers further ones for the sync.
+const WRITES_AT_ONCE_MIN: usize = 16;
 
 /// Limits of the queue, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -88,8 +92,8 @@ pub(crate) struct CommitQueue<J: Journal> {
     write_ended: Condvar,
     /// Wakes the callers in [`CommitQueue::reserve`].
     capacity_returned: Condvar,
-    /// The last assigned ticket, readable without the lock.
-    submitted: AtomicU64,
+    /// Counts the notifications of `writers_arrived`, for a committer that spins without the lock.
+    arrival_signals: AtomicU64,
     /// The last written ticket; all earlier ones are written too.
     written: AtomicU64,
     /// The last durable ticket; all earlier ones are durable too.
@@ -138,7 +142,8 @@ impl<J: Journal> CommitQueue<J> {
     }
 
     /// Writes a request with reserved capacity, waits until it is acknowledged and returns its
-    /// ticket. Writes and syncs on the calling thread if the queue is idle.
+    /// ticket. Writes and syncs on the calling thread if the queue is idle, and the sync is to wait
+    /// for no other request.
     pub(crate) fn commit(&self, request: Request<J>) -> Result<u64, J::Error>
     where
         J::Error: Send + 'static,
@@ -149,7 +154,7 @@ impl<J: Journal> CommitQueue<J> {
             return Err(self.journal.refusal());
         }
 
-        if state.is_idle() {
+        if state.is_idle() && !state.would_wait_with(&request) {
             // An inline commit never enters the queue, so it needs no capacity.
             self.release_locked(&mut state, request.size);
             return self.commit_inline(state, request);
@@ -210,7 +215,7 @@ impl<J: Journal> CommitQueue<J> {
         mut state: Locked<'_, J>,
         request: Request<J>,
     ) -> Result<u64, J::Error> {
-        let ticket = self.next_ticket(&mut state, request.caller);
+        let ticket = self.next_ticket(&mut state, &request);
         state.writing = Writing::Busy;
         state.completing = Completing::Inline;
         if request.changes.is_some() {
@@ -248,7 +253,7 @@ impl<J: Journal> CommitQueue<J> {
     /// its ticket.
     fn push(&self, state: &mut QueueState<J>, request: Request<J>, done: OnDone<J::Error>) -> u64 {
         let caller = request.caller;
-        let ticket = self.next_ticket(state, caller);
+        let ticket = self.next_ticket(state, &request);
 
         state.backlog.writes += 1;
         state.queued.push_back(Accepted {
@@ -259,8 +264,8 @@ impl<J: Journal> CommitQueue<J> {
         });
         self.journal.backlog_is(state.backlog);
 
-        if state.gathering.wake_ticket == Some(ticket) {
-            self.writers_arrived.notify_one();
+        if state.queued.len() == WRITES_AT_ONCE_MIN {
+            self.signal_arrival();
         }
         if caller != Caller::Writes {
             self.wake_committer(state);
@@ -269,13 +274,20 @@ impl<J: Journal> CommitQueue<J> {
     }
 
     /// Counts a new request, and assigns its ticket.
-    fn next_ticket(&self, state: &mut QueueState<J>, caller: Caller) -> u64 {
-        state.gathering.count_arrival(caller);
+    fn next_ticket(&self, state: &mut QueueState<J>, request: &Request<J>) -> u64 {
+        if state.gathering.count_arrival(request.synced_entries()) {
+            self.signal_arrival();
+        }
         state.stats.writes += 1;
 
         state.last_ticket += 1;
-        self.submitted.store(state.last_ticket, Ordering::Release);
         state.last_ticket
+    }
+
+    /// Ends the present step of the committer in [`CommitQueue::gather`], if it is there.
+    fn signal_arrival(&self) {
+        self.arrival_signals.fetch_add(1, Ordering::Release);
+        self.writers_arrived.notify_one();
     }
 
     /// Gives back reserved capacity, and wakes the callers that wait for capacity.
@@ -360,7 +372,7 @@ impl<J: Journal> CommitQueue<J> {
         if !state.can_write() || state.completing == Completing::Inline {
             return false;
         }
-        !self.has_full_batch_unsynced(state) || !state.wants_sync(self.durable())
+        state.unsynced_bytes < self.limits.merge_bytes_max || !state.wants_sync(self.durable())
     }
 
     /// Returns whether a sync is needed and can begin. The committer begins none during a write.
@@ -368,21 +380,18 @@ impl<J: Journal> CommitQueue<J> {
         state.writing == Writing::Free && state.wants_sync(self.durable())
     }
 
-    /// Returns whether the writes since the last sync have reached the size of one merged write.
-    fn has_full_batch_unsynced(&self, state: &QueueState<J>) -> bool {
-        state.unsynced_bytes >= self.limits.merge_bytes_max
-    }
-
-    /// Returns whether the committer should delay its work for callers that may share the next
+    /// Returns whether the committer should delay its work for requests that may share the next
     /// sync.
     fn should_gather(&self, state: &QueueState<J>) -> bool {
-        if state.gathering.is_complete() || state.phase != Phase::Open {
+        if !state.gathering.is_incomplete() || state.phase != Phase::Open {
             return false;
         }
 
         let has_work = self.may_write(state) || self.may_sync(state);
         let has_large_batch = state.queued.len() >= WRITES_AT_ONCE_MIN && self.may_write(state);
-        if !has_work || has_large_batch || self.has_full_batch_unsynced(state) {
+        // The sync of so many bytes would take longer with each further request.
+        let has_full_sync = state.backlog.bytes >= self.limits.merge_bytes_max;
+        if !has_work || has_large_batch || has_full_sync {
             return false;
         }
 
@@ -391,32 +400,29 @@ impl<J: Journal> CommitQueue<J> {
         requests.any(|accepted| accepted.request.sync)
     }
 
-    /// Waits briefly for further requests, with the lock released. The committer spins first, and
-    /// then sleeps; the journal decides for how long.
-    fn gather<'a>(&'a self, state: Locked<'a, J>) -> Locked<'a, J> {
-        let awaited_requests = state.gathering.awaited_requests(state.queued.len());
-        let awaited_ticket = state.last_ticket + awaited_requests as u64;
-        let mut pauses = state.gathering.pauses;
-        drop(state);
+    /// Takes one step of the wait for further requests, with the lock released.
+    fn gather<'a>(&'a self, mut state: Locked<'a, J>) -> Locked<'a, J> {
+        let journal = &self.journal;
+        match state
+            .gathering
+            .next_step(journal.now(), journal.sync_time())
+        {
+            Step::SpinUntil(end) => {
+                let signals = || self.arrival_signals.load(Ordering::Acquire);
+                let signals_before = signals();
+                drop(state);
 
-        let mut wait = Wait::Spin;
-        while wait == Wait::Spin && self.submitted.load(Ordering::Acquire) < awaited_ticket {
-            wait = self.journal.pause(pauses);
-            pauses += 1;
-        }
-
-        let mut state = self.state.lock();
-        state.gathering.pauses = pauses;
-        match wait {
-            Wait::Sleep(timeout) if state.last_ticket < awaited_ticket => {
-                state.gathering.wake_ticket = Some(awaited_ticket);
-                self.writers_arrived.wait_for(&mut state, timeout);
-                state.gathering.wake_ticket = None;
+                while signals() == signals_before && journal.now() < end {
+                    yield_now();
+                }
+                self.state.lock()
             }
-            Wait::Spin | Wait::Sleep(_) => {}
-            Wait::End => state.gathering.give_up(),
+            Step::SleepFor(timeout) => {
+                self.writers_arrived.wait_for(&mut state, timeout);
+                state
+            }
+            Step::Sync => state,
         }
-        state
     }
 
     /// Waits until there may be work. If only a running write delays a sync, keeps the callers from
@@ -509,12 +515,14 @@ impl<J: Journal> CommitQueue<J> {
     ) -> Locked<'a, J> {
         let has_failed = state.has_failed();
         state.completing = Completing::Acknowledging;
-        state.expect_callers_of(&completed);
 
         state.backlog.writes -= completed.len();
+        let mut synced_entries = 0;
         for accepted in &completed {
             state.return_capacity(accepted.request.size);
+            synced_entries += accepted.request.synced_entries();
         }
+        state.gathering.expect(synced_entries);
         self.journal.backlog_is(state.backlog);
         self.capacity_returned.notify_all();
         drop(state);
@@ -597,7 +605,7 @@ impl<J: Journal> CommitQueue<J> {
             writers_arrived: Condvar::new(),
             write_ended: Condvar::new(),
             capacity_returned: Condvar::new(),
-            submitted: AtomicU64::new(0),
+            arrival_signals: AtomicU64::new(0),
             written: AtomicU64::new(0),
             durable: AtomicU64::new(0),
         }
@@ -636,6 +644,11 @@ impl<J: Journal> CommitQueue<J> {
             state.sync_ticket_max = ticket;
             self.wake_committer(&state);
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state.lock().is_idle()
     }
 
     /// Returns whether a sync waits for the end of a write.

@@ -11,20 +11,28 @@ pub(crate) struct Request<J: Journal> {
     /// `None` writes nothing: the request only waits for the earlier ones, or for a sync.
     pub changes: Option<J::Changes>,
     pub size: Size,
+    /// The number of log entries in the changes.
+    pub entries: usize,
     /// Whether its acknowledgement has to wait for a sync.
     pub sync: bool,
     pub caller: Caller,
 }
 
+impl<J: Journal> Request<J> {
+    /// Returns the entries that wait for a sync. A synced request without any counts as one.
+    #[inline]
+    pub(super) fn synced_entries(&self) -> usize {
+        if self.sync { self.entries.max(1) } else { 0 }
+    }
+}
+
 /// The next action of a request's caller.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// It waits for the acknowledgement, and is then likely to submit its next request.
+    /// It leaves the request to the committer.
     Waits,
     /// It calls `CommitQueue::wait_written`, so no thread has to be woken for the request.
     Writes,
-    /// It may submit further requests without waiting. All with this number count as one caller.
-    Pipelines(u64),
 }
 
 /// A request in the queue, with its ticket and its callback.

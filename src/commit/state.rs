@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::gathering::Gathering;
 use super::journal::{Backlog, Journal};
-use super::request::{Accepted, Caller};
+use super::request::{Accepted, Caller, Request};
 use super::waiters::{Size, Waiters};
 
 /// A ticket beyond all requests. As the last ticket whose sync may take place, it allows all syncs.
@@ -117,6 +117,12 @@ impl<J: Journal> QueueState<J> {
             && self.unacknowledged.is_empty()
     }
 
+    /// Returns whether the sync of `request` would wait for further requests.
+    #[inline]
+    pub(super) fn would_wait_with(&self, request: &Request<J>) -> bool {
+        request.sync && self.gathering.expects_more_than(request.synced_entries())
+    }
+
     /// Returns whether there are requests to write, and the writing role is free.
     pub(super) fn can_write(&self) -> bool {
         !self.queued.is_empty() && self.writing == Writing::Free && !self.has_failed()
@@ -186,12 +192,6 @@ impl<J: Journal> QueueState<J> {
             Some(count) => self.unacknowledged.drain(..count).collect(),
             None => std::mem::take(&mut self.unacknowledged),
         }
-    }
-
-    /// Lets the committer wait for the next requests of the callers of these.
-    pub(super) fn expect_callers_of(&mut self, completed: &VecDeque<Accepted<J>>) {
-        let pending = self.unacknowledged.iter().chain(&self.queued);
-        self.gathering.begin(completed, pending);
     }
 
     /// Gives up the writing role.

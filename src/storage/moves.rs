@@ -51,6 +51,7 @@ impl RaftStore {
 
         let demand = Demand {
             bytes: encoded.len(),
+            entries: 0,
             bulk: None,
             data_bytes: 0,
             is_unchecked: false,

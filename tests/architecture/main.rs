@@ -21,8 +21,8 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "metrics memory error fork thread config format files snapshots rocksdb_files rows db \
-         commit log storage catch_ups tools",
+        "attempts metrics memory error fork thread config format files snapshots rocksdb_files \
+         rows db commit log storage catch_ups tools",
     ),
     (
         "crates/grpc/src",

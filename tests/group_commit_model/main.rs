@@ -13,6 +13,8 @@
     reason = "a test may stop"
 )]
 
+#[path = "../../src/attempts.rs"]
+mod attempts;
 #[path = "../../src/commit/completion.rs"]
 mod completion;
 #[path = "../../src/commit/gathering.rs"]
@@ -32,8 +34,9 @@ mod waiters;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use journal::{Backlog, Journal, Wait};
+use journal::{Backlog, Journal};
 use queue::{CommitQueue, Limits};
 use raft_rocks_testkit::environment::var;
 use request::{Caller, Request};
@@ -73,6 +76,7 @@ struct Disk {
     operations: usize,
     writing: bool,
     syncing: bool,
+    now: Duration,
 }
 
 impl Memory {
@@ -123,13 +127,15 @@ impl Journal for Arc<Memory> {
         Failure::Refusal
     }
 
-    fn pause(&self, round: u32) -> Wait {
-        thread::yield_now();
-        match round {
-            0 => Wait::Spin,
-            1 => Wait::Sleep(std::time::Duration::MAX),
-            _ => Wait::End,
-        }
+    /// Each reading advances the clock, so that a wait spins once, sleeps once, and ends.
+    fn now(&self) -> Duration {
+        let mut disk = self.state.lock();
+        disk.now += Duration::from_micros(30);
+        disk.now
+    }
+
+    fn sync_time(&self) -> Duration {
+        Duration::from_micros(240)
     }
 
     /// Checks the queue's capacity. Only a single oversized write and the unbounded writes may
@@ -315,10 +321,10 @@ fn play(
             bytes: write.bytes,
             is_bounded: !matches!(write.way, Way::Unbounded),
         },
+        entries: 1,
         sync: write.sync,
         caller: match write.way {
             Way::SubmitAndWait => Caller::Writes,
-            Way::Unbounded => Caller::Pipelines(0),
             _ => Caller::Waits,
         },
     };

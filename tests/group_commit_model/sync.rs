@@ -3,6 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 pub(crate) use shuttle::sync::atomic::{AtomicU64, Ordering};
+pub(crate) use shuttle::thread::yield_now;
 
 pub(crate) struct Mutex<T>(shuttle::sync::Mutex<T>);
 pub(crate) struct Condvar(shuttle::sync::Condvar);

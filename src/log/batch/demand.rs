@@ -27,6 +27,7 @@ impl Write<'_> {
     pub(crate) fn demand(&self) -> Demand {
         Demand {
             bytes: self.estimated_len(),
+            entries: self.runs().map(<[Entry]>::len).sum(),
             bulk: self.bulk(),
             data_bytes: self.rare_parts.as_deref().map_or(0, RareParts::data_bytes),
             is_unchecked: self.is_unchecked,

@@ -84,6 +84,15 @@ impl<'a> Write<'a> {
         self.rare_parts.get_or_insert_default()
     }
 
+    /// Returns the runs of entries in their order. The first may be empty.
+    #[inline]
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &[Entry]> {
+        let later_runs = self.rare_parts.as_ref().map_or(&[][..], |rare| &rare.runs);
+        std::iter::once(&self.entries)
+            .chain(later_runs)
+            .map(|run| &**run)
+    }
+
     /// Adds a run of consecutive entries, which is appended after the runs added so far.
     #[inline]
     pub(crate) fn push_entries(&mut self, entries: &'a [Entry]) {

@@ -52,6 +52,7 @@ impl<'a> Part<'a> {
 pub(super) fn total_demand(parts: &[Part<'_>]) -> Demand {
     let mut total = Demand {
         bytes: 0,
+        entries: 0,
         bulk: None,
         data_bytes: 0,
         is_unchecked: true,

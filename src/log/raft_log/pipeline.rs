@@ -34,6 +34,19 @@ pub(crate) enum Completion<F = fn(Result<()>)> {
     InWal,
 }
 
+impl<F> Completion<F> {
+    /// Returns what the caller will do after it has queued `parts`.
+    #[inline]
+    fn caller(&self, parts: &[Part<'_>]) -> Caller {
+        match self {
+            Completion::Blocking | Completion::Callback(_) => Caller::Waits,
+            // Leave a synced write to the committer, which gathers concurrent writes for a sync.
+            Completion::Acknowledged if parts.iter().any(Part::expects_sync) => Caller::Waits,
+            Completion::Acknowledged | Completion::InWal => Caller::Writes,
+        }
+    }
+}
+
 /// The call that has made a write.
 #[derive(Clone, Copy)]
 pub(crate) enum Origin<'a> {
@@ -66,7 +79,7 @@ impl<'a> Pipeline<'a> {
         let demand = total_demand(parts);
         own_limits::check(parts, demand.bytes).map_err(|error| self.report_refusal(error))?;
 
-        let caller = self.caller(parts, &completion);
+        let caller = completion.caller(parts);
         let reserved = self.commits.reserve(self.db, demand, caller);
         let reserved = reserved.map_err(|error| self.report_refusal(error))?;
 
@@ -94,23 +107,6 @@ impl<'a> Pipeline<'a> {
             return Ok(());
         }
         self.wait_for_result(ticket, &result)
-    }
-
-    /// Returns what the caller will do after it has queued its write.
-    #[inline]
-    fn caller<F>(self, parts: &[Part<'_>], completion: &Completion<F>) -> Caller {
-        match completion {
-            Completion::Blocking => Caller::Waits,
-            Completion::Callback(_) => match self.origin {
-                // A node may submit its next Ready before this one is durable, so the submitted
-                // writes of a group count as one caller.
-                Origin::Group(log) => Caller::Pipelines(log.group),
-                Origin::StoreBatch => Caller::Waits,
-            },
-            // Leave a synced write to the committer, which gathers concurrent callers for a sync.
-            Completion::Acknowledged if parts.iter().any(Part::expects_sync) => Caller::Waits,
-            Completion::Acknowledged | Completion::InWal => Caller::Writes,
-        }
     }
 
     /// Locks the groups of `parts` in `write`, and encodes the parts. A refusal unlocks the groups
