@@ -472,8 +472,8 @@ impl<'a> RecordReader<'a> {
             .unwrap_or_default()
     }
 
-    /// Reads the record at `offset`, or tells what is there instead. `format` is the format of the
-    /// file's records, or `None` as long as no record has been read.
+    /// Reads the record at `offset`, or returns the reason why it is invalid. `format` is the
+    /// format of the file's records, or `None` as long as no record has been read.
     fn record_at(&self, offset: usize, format: Option<Format>) -> Result<WalRecord<'a>, NoRecord> {
         let rest = self.rest_of_block(offset);
         let header_len = format.unwrap_or(Format::Plain).header_len();

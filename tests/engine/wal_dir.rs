@@ -1,4 +1,4 @@
-//! WALs in a directory of their own.
+//! WALs in a separate directory.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -55,7 +55,7 @@ impl Devices {
         error
     }
 
-    /// Returns the subdirectories of `wal_dir`. Each store keeps its WALs in one of its own.
+    /// Returns the subdirectories of `wal_dir`. Each store has one for its WALs.
     fn log_dirs(&self, wal_dir: &str) -> Vec<PathBuf> {
         let listing = std::fs::read_dir(self.path(wal_dir)).unwrap();
         listing.map(|file| file.unwrap().path()).collect()

@@ -121,7 +121,7 @@ struct Setup {
     batches: bool,
     /// The child asks for the cut after so many acknowledgements; 0: before it opens the store.
     cut_after: u64,
-    /// `None` if the store has a database of its own.
+    /// `None` unless the database is borrowed.
     borrowed: Option<WalMode>,
 }
 
@@ -684,7 +684,7 @@ struct Run {
     syncs: Syncs,
     recycle_wal: bool,
     has_wal_disk: bool,
-    /// The mode of the latest round, or `None` if the store has a database of its own.
+    /// The mode of the latest round, or `None` unless the database is borrowed.
     borrowed: Option<WalMode>,
     stop_at_first: bool,
     memtable_bytes: Option<usize>,
