@@ -15,7 +15,6 @@ use std::borrow::Borrow;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use crate::config::StoreOptions;
 use crate::db::borrowed::Borrowed;
 use crate::db::incarnation::Incarnation;
 #[cfg(feature = "tools")]
@@ -48,8 +47,6 @@ pub(crate) struct Db {
     owners: FamilyOwners,
     row_encoder: RowEncoder,
     tombstone_costs: TombstoneCosts,
-    /// The size from which the data of an entry is compressed, or `None` for no compression.
-    compress_bytes_min: Option<usize>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
     has_verified_files: bool,
 }
@@ -79,19 +76,15 @@ pub(crate) struct Counters {
 }
 
 impl Db {
-    pub(super) fn of_own(own: Own, options: &StoreOptions, has_verified_files: bool) -> Self {
+    pub(super) fn of_own(own: Own, has_verified_files: bool) -> Self {
         Db {
-            compress_bytes_min: options.compress_bytes_min,
             has_verified_files,
             ..Db::of(Kind::Own(own))
         }
     }
 
-    pub(super) fn of_borrowed(borrowed: Borrowed, options: &StoreOptions) -> Self {
-        Db {
-            compress_bytes_min: options.compress_bytes_min,
-            ..Db::of(Kind::Borrowed(borrowed))
-        }
+    pub(super) fn of_borrowed(borrowed: Borrowed) -> Self {
+        Db::of(Kind::Borrowed(borrowed))
     }
 
     pub(super) fn of_read_only(parts: Parts) -> Self {
@@ -105,7 +98,6 @@ impl Db {
             owners: FamilyOwners::default(),
             row_encoder: RowEncoder::default(),
             tombstone_costs: TombstoneCosts::default(),
-            compress_bytes_min: None,
             has_verified_files: false,
         }
     }

@@ -46,6 +46,7 @@ use self::writer::SegmentWriter;
 use crate::config::StoreOptions;
 use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
+use crate::db::rocks::options::compresses_blocks;
 use crate::db::rocks::resources::Resources;
 use crate::db::space::deleter::Deletion;
 use crate::db::space::reserve::ReserveFile;
@@ -67,6 +68,8 @@ pub(crate) struct Own {
     pub dropped_ssts: AtomicU64,
     /// The number of SST files whose live entries were moved since the open.
     pub moved_ssts: AtomicU64,
+    /// Whether new SST files of entries get compressed blocks.
+    pub compresses_blocks: bool,
     /// As [`Opened::old_wals`], until the reclaimer starts.
     old_wals: Mutex<Vec<Deletion>>,
     _resources: Resources,
@@ -130,6 +133,7 @@ impl Own {
             wal_files,
             dropped_ssts: AtomicU64::new(0),
             moved_ssts: AtomicU64::new(0),
+            compresses_blocks: compresses_blocks(options),
             old_wals: opened.old_wals.into(),
             _resources: resources,
             stale_wals: StaleWals::default(),

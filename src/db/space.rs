@@ -551,10 +551,10 @@ impl Space {
         )
     }
 
-    /// Lists the SST files of the entries. Also stores the size of the largest in
-    /// `largest_sst_file`, from which the next measurement derives the margins.
+    /// Lists the SST files of the entries with their plain sizes. Also stores the size of the
+    /// largest in `largest_sst_file`, from which the next measurement derives the margins.
     pub(crate) fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
-        let mut files = self.families.live_ssts()?;
+        let mut files = self.families.plain_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
 
         let largest = files.iter().map(|file| file.size as u64).max();

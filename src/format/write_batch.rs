@@ -516,14 +516,14 @@ impl<'a> BatchJoiner<'a> {
     }
 
     /// Adds the records up to the end of `change`, and sets the segment number in the keys of its
-    /// puts to `segment`. Calls `on_value_len` for each of these puts.
+    /// puts to `segment`. Calls `on_value` for each of these puts.
     #[inline]
     pub(crate) fn add_through(
         &mut self,
         cursor: &mut BatchCursor<'a>,
         change: &EntryChange,
         segment: u64,
-        mut on_value_len: impl FnMut(usize),
+        mut on_value: impl FnMut(&[u8]),
     ) {
         // From here on, the result ends with the puts of the change.
         self.advance(cursor, change.place.end);
@@ -540,7 +540,7 @@ impl<'a> BatchJoiner<'a> {
             }
 
             let value = take_field(&mut unread_puts).unwrap_or_default();
-            on_value_len(value.len());
+            on_value(value);
         }
     }
 
@@ -730,7 +730,7 @@ mod tests {
 
             let mut joined = BatchJoiner::new(&mut buffer);
             let mut cursor = joined.begin(&batch);
-            joined.add_through(&mut cursor, &batch.entries()[0], segment, drop);
+            joined.add_through(&mut cursor, &batch.entries()[0], segment, |_| {});
             joined.finish(cursor);
 
             assert_eq!(encoded(segment).bytes(), joined.bytes());

@@ -10,7 +10,8 @@
 //!
 //! [`encode`] takes these steps and writes nothing. Plain appends skip the draft; see
 //! [`extension`]. If the writes of several groups are one atomic write, [`encode`] puts them all
-//! into one [`buffer`], which is dropped if any of them is refused.
+//! into one [`buffer`], which is dropped if any of them is refused. Each group's [`compressor`]
+//! decides on the compression of its entries.
 //!
 //! A *contract rule* is one of the numbered rules of the storage contract in
 //! docs/store/contract.md.
@@ -22,6 +23,7 @@
 mod buffer;
 mod checks;
 pub(crate) mod comparison;
+pub(crate) mod compressor;
 mod demand;
 mod draft;
 pub(crate) mod encode;

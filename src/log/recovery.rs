@@ -5,9 +5,9 @@
 //! [`GroupState`]. A violation is a [`Reason::Corruption`] that names the key.
 //!
 //! A load reads the state records first, then the entries, from which it rebuilds the terms in
-//! memory, and last the metadata and the snapshot. It always reads the unapplied entries, to find
-//! their configuration changes. The [`Depth`] decides whether it also reads all applied entries, or
-//! only enough of them to learn their terms. A load writes nothing.
+//! memory, and last the metadata and the snapshot. The [`Depth`] decides which entries it *skips*,
+//! of which it reads only enough to learn their terms. It never skips an unapplied configuration
+//! change. A load writes nothing.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -48,8 +48,8 @@ const QUICK_PROBES_MIN: u64 = 1000;
 pub(crate) enum Depth {
     /// Verifies all entries and the data of the snapshot.
     Full,
-    /// Skips the applied entries if the segment map lists them all, because their SST files have
-    /// already matched their checksums.
+    /// Skips the applied entries and the runs of commands if the segment map lists them all,
+    /// because their SST files have already matched their checksums.
     AfterChecksums,
     /// Skips the applied entries, and the data of the snapshot unless a restore will need it.
     Quick,
@@ -85,12 +85,29 @@ pub(crate) fn load_with_progress(
         // This closure rebuilds the terms of the log, starting from the terms of an empty log. The
         // applied index is not verified yet, so it may lie beyond the log.
         let applied = applied.min(last.last_index);
-        let known_terms = terms_before_scan(db, group, empty_log, applied, depth)?;
-        decoded = last.last_index - known_terms.last();
-        scan_log(db, group, known_terms, last, |index, stored_term| {
+        let mut scan = LogScan::new(group, last, empty_log, |index, stored_term| {
+            decoded += 1;
             on_entry();
             require_intact(index, stored_term)
-        })
+        });
+
+        let first_index = scan.terms.last() + 1;
+        let probes_min = match depth {
+            Depth::Quick => QUICK_PROBES_MIN,
+            Depth::Full | Depth::AfterChecksums => PROBES_MIN,
+        };
+        for run in skipped_runs(db, group, first_index..last.last_index + 1, applied, depth) {
+            scan.read_before(db, run.start)?;
+            let budget = SearchBudget::new(run.end - run.start, probes_min);
+            bisect_terms(db, group, &mut scan.terms, run.end - 1, budget)?;
+        }
+
+        // Read the first entry only to bring its block into the block cache, which the scan does
+        // not fill. The short logs of many groups can share that block.
+        if depth == Depth::Full {
+            read_entry(db, group, first_index)?;
+        }
+        scan.finish(db)
     })?;
 
     // The load has already verified a record that contains its data.
@@ -117,43 +134,39 @@ pub(crate) fn load_with_progress(
     Ok(state)
 }
 
-/// Returns the terms of the entries that a load need not read one by one.
-///
-/// `empty_log` holds only the term before the first entry. If `depth` allows the load to skip the
-/// applied entries, a binary search extends it up to `applied`, or as far as that is cheaper than a
-/// scan. Otherwise it is returned unchanged.
-fn terms_before_scan(
+/// Returns the runs of entries in `log` that a load need not read one by one, in ascending order.
+fn skipped_runs(
     db: &Db,
     group: u64,
-    empty_log: TermIndex,
+    log: Range<u64>,
     applied: u64,
     depth: Depth,
-) -> Result<TermIndex> {
-    let first_index = empty_log.last() + 1;
-    let skips_applied = match depth {
-        Depth::Full => false,
+) -> Vec<Range<u64>> {
+    let first_unapplied = log.start.max(applied + 1);
+    let commands = match depth {
         // The SST files have matched their checksums, so it is enough that the segment map lists
-        // every applied entry.
-        Depth::AfterChecksums => db.lists_entries(group, first_index..applied + 1),
-        Depth::Quick => true,
+        // every entry.
+        Depth::AfterChecksums if db.lists_entries(group, log.clone()) => {
+            db.verified_commands(group, first_unapplied..log.end)
+        }
+        Depth::Quick => Vec::new(),
+        Depth::Full | Depth::AfterChecksums => return Vec::new(),
     };
-    if skips_applied {
-        let probes_min = match depth {
-            Depth::Quick => QUICK_PROBES_MIN,
-            Depth::Full | Depth::AfterChecksums => PROBES_MIN,
-        };
-        let budget = SearchBudget::new(applied.saturating_sub(empty_log.last()), probes_min);
-        return bisect_terms(db, group, empty_log, applied, budget);
-    }
 
-    // Read the first entry only to bring its block into the block cache, which the scan does not
-    // fill. The short logs of many groups can share that block.
-    read_entry(db, group, first_index)?;
-    Ok(empty_log)
+    // Join adjacent runs, because the search for the terms begins again in each.
+    let mut runs = Vec::<Range<u64>>::new();
+    for run in std::iter::once(log.start..first_unapplied).chain(commands) {
+        match runs.last_mut() {
+            Some(previous) if previous.end == run.start => previous.end = run.end,
+            _ if run.is_empty() => {}
+            _ => runs.push(run),
+        }
+    }
+    runs
 }
 
 /// Accepts the stored term of an entry, and fails if the entry is corrupt or missing. This is the
-/// `resolve_term` callback of a [`scan_log`] that tolerates no corruption.
+/// `resolve_term` callback of a [`LogScan`] that tolerates no corruption.
 pub(crate) fn require_intact(_index: u64, stored_term: Result<u64>) -> Result<Option<u64>> {
     stored_term.map(Some)
 }
@@ -173,7 +186,7 @@ pub(crate) fn load_despite_corruption(
     mut resolve_term: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<GroupState> {
     load_with(db, group, |empty_log, last, _| {
-        scan_log(db, group, empty_log, last, |index, found| {
+        let scan = LogScan::new(group, last, empty_log, |index, found| {
             // A scan fails at a corrupt SST file even if a newer file has an intact copy of the
             // entry. A read of the single entry finds that copy.
             let found = match found {
@@ -181,7 +194,8 @@ pub(crate) fn load_despite_corruption(
                 found => found,
             };
             resolve_term(index, found)
-        })
+        });
+        scan.finish(db)
     })
 }
 
@@ -407,63 +421,8 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
     Ok(())
 }
 
-/// Reads all entries after the end of `known_terms`. Checks that their indexes are contiguous, that
-/// their terms never decrease, and that they end at the last index. Returns the terms of the whole
-/// log, and the configuration changes among the entries read.
-///
-/// `resolve_term` gets each index with the term or the error found there. It returns the term to
-/// use, `None` if the term is unknown, or an error that ends the scan.
-fn scan_log(
-    db: &Db,
-    group: u64,
-    known_terms: TermIndex,
-    last: &LastIndex,
-    resolve_term: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
-) -> Result<ScannedLog> {
-    let mut scan = LogScan {
-        group,
-        last,
-        terms: known_terms,
-        conf_changes: Vec::new(),
-        resolve_term,
-    };
-
-    // An unreadable SST file ends RocksDB's iteration. Report that as the error of the next entry,
-    // and resume after that entry if `resolve_term` tolerates the error.
-    loop {
-        // Scan beyond the last index too, where any entry is corruption.
-        let remaining_indexes = scan.terms.last() + 1..u64::MAX;
-        let result = db.scan_stored_entries(group, remaining_indexes, |index, value| {
-            scan.visit(index, value)
-        });
-        match result {
-            Ok(_) => break,
-            Err(e) if is_unreadable(&e) && scan.terms.last() < last.last_index => {
-                scan.push(Err(e))?;
-            }
-            Err(e) => return Err(e),
-        }
-    }
-
-    // If the stored entries end before the last index, the remaining ones are missing.
-    while scan.terms.last() < last.last_index {
-        let missing = missing_entry(group, scan.terms.last() + 1, "the end of the log");
-        scan.push(Err(missing))?;
-    }
-
-    check_last_term(group, last, scan.terms.last_term())?;
-    let LogScan {
-        terms,
-        conf_changes,
-        ..
-    } = scan;
-    Ok(ScannedLog {
-        terms,
-        conf_changes,
-    })
-}
-
-/// The progress of [`scan_log`].
+/// A read of a log from its start to its end. It checks that the indexes of the entries are
+/// contiguous, that their terms never decrease, and that they end at the last index.
 struct LogScan<'a, F> {
     group: u64,
     last: &'a LastIndex,
@@ -471,10 +430,63 @@ struct LogScan<'a, F> {
     terms: TermIndex,
     /// The indexes of the configuration changes found so far.
     conf_changes: Vec<u64>,
+    /// Gets each index with the term or the error found there. Returns the term to use, `None` if
+    /// the term is unknown, or an error that ends the scan.
     resolve_term: F,
 }
 
-impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
+impl<'a, F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'a, F> {
+    /// Begins a scan. `empty_log` holds only the term before the first entry.
+    fn new(group: u64, last: &'a LastIndex, empty_log: TermIndex, resolve_term: F) -> Self {
+        LogScan {
+            group,
+            last,
+            terms: empty_log,
+            conf_changes: Vec::new(),
+            resolve_term,
+        }
+    }
+
+    /// Reads the remaining entries. Returns the terms of the whole log, and the configuration
+    /// changes among the entries read.
+    fn finish(mut self, db: &Db) -> Result<ScannedLog> {
+        // Scan beyond the last index too, where any entry is corruption.
+        self.read_before(db, u64::MAX)?;
+        check_last_term(self.group, self.last, self.terms.last_term())?;
+        Ok(ScannedLog {
+            terms: self.terms,
+            conf_changes: self.conf_changes,
+        })
+    }
+
+    /// Reads the entries from the end of `terms` up to the index `end`, without that one.
+    fn read_before(&mut self, db: &Db, end: u64) -> Result<()> {
+        let last_expected = self.last.last_index.min(end - 1);
+
+        // An unreadable SST file ends RocksDB's iteration. Report that as the error of the next
+        // entry, and resume after that entry if `resolve_term` tolerates the error.
+        while self.terms.last() + 1 < end {
+            let remaining_indexes = self.terms.last() + 1..end;
+            let result = db.scan_stored_entries(self.group, remaining_indexes, |index, value| {
+                self.visit(index, value)
+            });
+            match result {
+                Ok(_) => break,
+                Err(e) if is_unreadable(&e) && self.terms.last() < last_expected => {
+                    self.push(Err(e))?;
+                }
+                Err(e) => return Err(e),
+            }
+        }
+
+        // If the stored entries end too early, the remaining ones are missing.
+        while self.terms.last() < last_expected {
+            let missing = missing_entry(self.group, self.terms.last() + 1, "the end of the log");
+            self.push(Err(missing))?;
+        }
+        Ok(())
+    }
+
     /// Verifies the stored entry at `index`, adds its term, and notes whether it is a configuration
     /// change. If the scan has jumped over indexes, each of them is first passed to `resolve_term`
     /// as a missing entry. An entry beyond the last index is an error.
@@ -625,10 +637,10 @@ fn check_last_term(group: u64, last: &LastIndex, found: u64) -> Result<()> {
 fn bisect_terms(
     db: &Db,
     group: u64,
-    mut terms: TermIndex,
+    terms: &mut TermIndex,
     last: u64,
     mut budget: SearchBudget,
-) -> Result<TermIndex> {
+) -> Result<()> {
     let term_at = |index, budget: &mut SearchBudget| -> Result<u64> {
         let probed = probe(db, group, index)?;
         budget.count_probe(probed.record_len);
@@ -658,5 +670,5 @@ fn bisect_terms(
 
         terms.push_run(term, low);
     }
-    Ok(terms)
+    Ok(())
 }

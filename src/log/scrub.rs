@@ -657,7 +657,8 @@ mod tests {
         // doubles from 1 KiB to 1 MiB, and then begins again.
         for sst in 0..40 {
             let mut changes = BatchEncoder::default();
-            let record = vec![7; 1 << (10 + sst % 11)];
+            let mut record = vec![0; 1 << (10 + sst % 11)];
+            fastrand::Rng::with_seed(sst).fill(&mut record);
             for group in 0..2 {
                 db.put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
                     .unwrap();

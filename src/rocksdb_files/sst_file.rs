@@ -48,9 +48,18 @@ const PARTITIONED_INDEX: [u8; 4] = 2_u32.to_le_bytes();
 /// An SST file as it is on the disk.
 pub(crate) struct SstFile {
     pub len: u64,
-    /// The identity that the file records, or the fault in its footer or meta blocks. `Ok(None)` if
-    /// another program wrote the file, in a format or with a checksum that only RocksDB can verify.
-    pub origin: std::result::Result<Option<Origin>, Fault>,
+    /// The file's properties, or the fault in its footer or meta blocks. `Ok(None)` if another
+    /// program wrote the file, in a format or with a checksum that only RocksDB can verify.
+    pub properties: std::result::Result<Option<Properties>, Fault>,
+}
+
+/// The facts that an SST file records about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Properties {
+    pub origin: Origin,
+    pub records: u64,
+    /// The size of the values of these records, without the compression of their blocks.
+    pub value_bytes: u64,
 }
 
 /// The properties that distinguish an SST file from all others (`table/unique_id.cc`).
@@ -91,9 +100,9 @@ impl SstFile {
             return Some(format!("{} of {} bytes", self.len, listed.len));
         }
 
-        match self.origin {
+        match self.properties {
             Err(fault) => Some(fault.to_string()),
-            Ok(Some(origin)) if !origin.matches(number, listed) => {
+            Ok(Some(Properties { origin, .. })) if !origin.matches(number, listed) => {
                 Some("another SST file".to_owned())
             }
             Ok(_) => None,
@@ -102,7 +111,7 @@ impl SstFile {
 }
 
 /// Reads the footer and the meta blocks of an SST file. Corruption is returned in
-/// [`SstFile::origin`] and not as an error, because the database may no longer need the file.
+/// [`SstFile::properties`] and not as an error, because the database may no longer need the file.
 pub(crate) fn read(path: &Path) -> Result<SstFile> {
     let read_error = |e| Error::io("read", path, e);
     let file = File::open(path).map_err(read_error)?;
@@ -111,7 +120,7 @@ pub(crate) fn read(path: &Path) -> Result<SstFile> {
     // `verify` takes every failed read for corruption, so keep an I/O error here, and return it in
     // place of that result.
     let mut io_error = None;
-    let origin = verify(len, |offset, count| {
+    let properties = verify(len, |offset, count| {
         if offset.checked_add(count)? > len {
             return None;
         }
@@ -126,19 +135,19 @@ pub(crate) fn read(path: &Path) -> Result<SstFile> {
 
     match io_error {
         Some(e) => Err(read_error(e)),
-        None => Ok(SstFile { len, origin }),
+        None => Ok(SstFile { len, properties }),
     }
 }
 
-/// Verifies the footer and the meta blocks of a file of `len` bytes, and returns the identity that
-/// the file records. Returns `Ok(None)` if it records none, or if only RocksDB can verify its
-/// format or checksum.
+/// Verifies the footer and the meta blocks of a file of `len` bytes, and returns its properties.
+/// Returns `Ok(None)` if it records no identity, or if only RocksDB can verify its format or
+/// checksum.
 ///
 /// `read` takes an offset and a length. It is not called again after it has returned `None`.
 pub(crate) fn verify(
     len: u64,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
-) -> std::result::Result<Option<Origin>, Fault> {
+) -> std::result::Result<Option<Properties>, Fault> {
     let footer_offset = len.saturating_sub(FOOTER_LEN as u64);
     let bytes = read(footer_offset, FOOTER_LEN as u64).ok_or(Fault::Footer)?;
     let bytes = bytes.try_into().map_err(|_| Fault::Footer)?;
@@ -236,11 +245,11 @@ struct Block {
 }
 
 /// Verifies the metaindex, the blocks that it lists, and the partitions of the index. Returns the
-/// origin in the properties block.
+/// contents of the properties block.
 fn verify_meta_blocks(
     footer: &Footer,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
-) -> std::result::Result<Option<Origin>, Fault> {
+) -> std::result::Result<Option<Properties>, Fault> {
     let mut read_block = |BlockHandle { offset, len }| {
         let mut content = read(offset, len.checked_add(TRAILER_LEN)?)?;
         let (checked_bytes, stored_checksum) = content.split_last_chunk()?;
@@ -261,7 +270,7 @@ fn verify_meta_blocks(
     let offset = offset.ok_or(Fault::Block)?;
     let metaindex = read_block(BlockHandle { offset, len }).ok_or(Fault::Block)?;
 
-    let mut origin = None;
+    let mut properties = None;
     let mut index = None;
     let mut is_partitioned = false;
     for (name, mut handle) in parse_block(&metaindex.content).ok_or(Fault::Block)? {
@@ -273,7 +282,7 @@ fn verify_meta_blocks(
         let handle = BlockHandle::parse(&mut handle).ok_or(Fault::Block)?;
         let block = read_block(handle).ok_or(Fault::Block)?;
         if name == b"rocksdb.properties" {
-            origin = origin_of(&block.content);
+            properties = properties_of(&block.content);
             is_partitioned = has_partitioned_index(&block.content);
         } else if name == b"rocksdb.index" {
             index = Some(block);
@@ -285,7 +294,7 @@ fn verify_meta_blocks(
             read_block(partition).ok_or(Fault::Block)?;
         }
     }
-    Ok(origin)
+    Ok(properties)
 }
 
 /// Returns the partitions that the top level of an index lists, or `None` if it is invalid. Returns
@@ -399,9 +408,9 @@ fn has_partitioned_index(properties: &[u8]) -> bool {
         && has("rocksdb.index.value.is.delta.encoded", &[1])
 }
 
-/// Returns the origin that a properties block records, if any.
-fn origin_of(properties: &[u8]) -> Option<Origin> {
-    let mut rows = parse_block(properties)?;
+/// Decodes a properties block. Returns `None` if it records no origin.
+fn properties_of(block: &[u8]) -> Option<Properties> {
+    let mut rows = parse_block(block)?;
     let mut property = |name: &str| rows.remove(name.as_bytes());
     let session_id = property("rocksdb.creating.session.identity")?.rest;
     let number = property("rocksdb.original.file.number")?.varint()?;
@@ -409,7 +418,13 @@ fn origin_of(properties: &[u8]) -> Option<Origin> {
     // The session id is text in base 36. Its last 12 digits encode its low 62 bits.
     let low_digits = str::from_utf8(session_id.last_chunk::<12>()?).ok()?;
     let session = u64::from_str_radix(low_digits, 36).ok()?;
-    Some(Origin { number, session })
+
+    let mut count = |name| property(name).and_then(|mut value| value.varint());
+    Some(Properties {
+        origin: Origin { number, session },
+        records: count("rocksdb.num.entries").unwrap_or(0),
+        value_bytes: count("rocksdb.raw.value.size").unwrap_or(0),
+    })
 }
 
 #[cfg(test)]

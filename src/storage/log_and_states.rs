@@ -105,6 +105,9 @@ impl RaftMachineStorage {
     /// loop uses it after a start, to compact its log by size. A submitted write may not count
     /// before its callback has run.
     ///
+    /// An entry that is [compressed itself](crate::StoreOptions::compress_bytes_min) counts with
+    /// its compressed size. The compression of whole blocks is not deducted.
+    ///
     /// After [`open_with_db`](RaftStore::open_with_db), the call reads these entries. Otherwise it
     /// divides the known sizes of runs of entries evenly, so a short range can be far off.
     ///

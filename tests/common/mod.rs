@@ -19,7 +19,7 @@ pub mod workload;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Config, RawNode};
@@ -50,6 +50,29 @@ pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     entry.term = term;
     entry.data = data.into().into();
     entry
+}
+
+/// Returns an entry with `len` bytes that take their full size on the disk. Neighbouring entries
+/// differ, so that the blocks of their SST file do not shrink either.
+pub fn entry_of_size(index: u64, term: u64, len: usize) -> Entry {
+    // LZ4 finds no repetition at a distance of more than 64 KiB.
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| noise(1 << 20));
+
+    let start = index.wrapping_mul(100_003) as usize % NOISE.len();
+    let mut data = Vec::with_capacity(len);
+    let mut part = &NOISE[start..];
+    while data.len() < len {
+        data.extend_from_slice(&part[..part.len().min(len - data.len())]);
+        part = &NOISE;
+    }
+    entry(index, term, data)
+}
+
+/// Returns an entry with `len` bytes that LZ4 shrinks to about a quarter.
+pub fn shrinking_entry(index: u64, term: u64, len: usize) -> Entry {
+    let mut data = entry_of_size(index, term, len / 4).data.to_vec();
+    data.resize(len, b' ');
+    entry(index, term, data)
 }
 
 /// Returns entries of one term, each with a text that names its index and term.
@@ -231,7 +254,7 @@ pub fn table_bytes(database: &Path) -> u64 {
 pub fn append_mib(storage: &RaftMachineStorage, mib: u64) {
     for _ in 0..mib {
         let next = storage.log_range().end;
-        let entries = (next..next + 64).map(|index| entry(index, 1, vec![7; 16 << 10]));
+        let entries = (next..next + 64).map(|index| entry_of_size(index, 1, 16 << 10));
         storage.append(&entries.collect::<Vec<_>>()).unwrap();
     }
 }

@@ -218,7 +218,9 @@ impl Workload {
         let entries: Vec<Entry> = (from..from + count)
             .map(|index| {
                 let mut data = vec![0; self.random.usize(..2000)];
-                self.random.fill(&mut data);
+                // The entries of every second term shrink, because they end with zeros.
+                let random_len = data.len() / if term.is_multiple_of(2) { 4 } else { 1 };
+                self.random.fill(&mut data[..random_len]);
                 entry(index, term, data)
             })
             .collect();

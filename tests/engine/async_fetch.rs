@@ -79,7 +79,7 @@ fn busy_group_gets_the_cache_of_idle_groups() {
     let options = unsynced().with_entry_cache_bytes(256 << 10);
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let log: Vec<_> = (1..=300)
-        .map(|index| common::entry(index, 1, vec![7; 1000]))
+        .map(|index| common::entry_of_size(index, 1, 1000))
         .collect();
     let groups: Vec<_> = (0..500).map(|id| store.group(id).unwrap()).collect();
 
@@ -109,7 +109,7 @@ fn part_of_a_batch_takes_only_its_own_bytes_from_the_cache() {
     for group in [&large_group, &small_group] {
         group.set_async_fetch(Some(Arc::new(drop))).unwrap();
     }
-    let large = [common::entry(1, 1, vec![7; 100_000])];
+    let large = [common::entry_of_size(1, 1, 100_000)];
     let small = entries(1..3, 1);
 
     let batch = store.batch().push(large_group.batch().append(&large));

@@ -11,7 +11,7 @@ use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
-use crate::common::{entries, entry, unsynced};
+use crate::common::{entries, entry_of_size, unsynced};
 use crate::group_commit::{hold_up, report};
 
 /// A thread submits eight writes of 16 KiB to a blocked queue of 64 KiB. The thread must stall
@@ -28,7 +28,7 @@ fn submitters_block_while_the_queue_is_full() {
         let storage = store.group(1).unwrap();
         move || {
             for index in 1..9 {
-                let append = [entry(index, 1, vec![7; 16 << 10])];
+                let append = [entry_of_size(index, 1, 16 << 10)];
                 let (callback, _) = report();
                 storage.batch().append(&append).submit(callback).unwrap();
             }
@@ -207,7 +207,7 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
         until_stalls(&store, 1);
 
         // This append is too large to enter the queue together with the destruction.
-        let append = [entry(4, 1, vec![7; 100 << 10])];
+        let append = [entry_of_size(4, 1, 100 << 10)];
         let writer = scope.spawn(move || storage.batch().append(&append).submit(drop));
         until_stalls(&store, 2);
 
@@ -251,7 +251,7 @@ fn write_larger_than_the_queue_is_accepted() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
 
     let (callback, reports) = report();
-    let append = [entry(1, 1, vec![7; 1 << 20])];
+    let append = [entry_of_size(1, 1, 1 << 20)];
     storage.batch().append(&append).submit(callback).unwrap();
     reports.recv_timeout(DEADLINE).unwrap().unwrap();
 }
@@ -371,7 +371,7 @@ fn large_write_precedes_later_writers_of_its_group() {
         scope.spawn(|| {
             storage
                 .batch()
-                .append(&[entry(1, 1, vec![7; 100_000])])
+                .append(&[entry_of_size(1, 1, 100_000)])
                 .submit(drop)
                 .unwrap()
         });

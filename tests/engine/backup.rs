@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use crate::common::deadline::LoopDeadline;
-use crate::common::{self, conf_state, entry, hard_state, snapshot_files, wal_files};
+use crate::common::{
+    self, conf_state, entry, entry_of_size, hard_state, snapshot_files, wal_files,
+};
 use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::tools::Locked;
@@ -54,7 +56,7 @@ impl Writer {
         let mut index = 0;
         while !stop.load(Ordering::Relaxed) {
             index += 1;
-            let entries = [entry(index, index, vec![index as u8; 2000])];
+            let entries = [entry_of_size(index, index, 2000)];
             let state = hard_state(index, 1, index);
             let batch = self.first.batch().append(&entries).set_hard_state(&state);
             let key = self.first.group_id().to_be_bytes();
@@ -172,7 +174,7 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
         let from = first.log_range().start;
         for entry in first.read_entries(from..ahead + 1, None).unwrap() {
             assert_eq!(entry.term, entry.index);
-            assert_eq!(&entry.data[..], &[entry.index as u8; 2000][..]);
+            assert!(entry == entry_of_size(entry.index, entry.term, 2000));
         }
 
         snapshots += usize::from(first.snapshot_metadata().is_some());
@@ -201,7 +203,7 @@ fn backup_and_store_share_no_logs() {
     let backup = backups.path().join("backup");
     let storage = RaftMachineStorage::open_or_create(live.path(), options(FRESH_WALS)).unwrap();
     for index in 1..200 {
-        storage.append(&[entry(index, 1, vec![1; 2000])]).unwrap();
+        storage.append(&[entry_of_size(index, 1, 2000)]).unwrap();
     }
 
     // Flush only the entries. This begins a new WAL, while the unflushed key of the application

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::{
-    append_mib, compact_keeping, conf_state, copy_live, database_dir, entries, entry, snapshot,
-    snapshot_files, sst_corruption, table_bytes, tables, unsynced,
+    append_mib, compact_keeping, conf_state, copy_live, database_dir, entries, entry_of_size,
+    snapshot, snapshot_files, sst_corruption, table_bytes, tables, unsynced,
 };
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
@@ -391,7 +391,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let group = store.group(0).unwrap();
 
     for index in 1..=400u64 {
-        let entries = [entry(index, 1, vec![7; 64 << 10])];
+        let entries = [entry_of_size(index, 1, 64 << 10)];
         let batch = group.batch().append(&entries);
         batch.put(FAMILY, index.to_be_bytes(), "v").write().unwrap();
         compact_keeping(&group, 0);

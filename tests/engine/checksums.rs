@@ -8,7 +8,7 @@ use raft_rocks::rocksdb::LiveFile;
 use raft_rocks::{COLUMN_FAMILIES, RaftStore, Result, VerifyOnOpen, keys};
 use raft_rocks_testkit::{scratch, settle, small_files};
 
-use crate::common::{conf_state, copy_store, entry, logging, snapshot_files};
+use crate::common::{conf_state, copy_store, entry_of_size, logging, snapshot_files};
 
 const ENTRIES_PER_FILE: u64 = 100;
 
@@ -23,7 +23,7 @@ fn create(dir: &Path, group: u64, entry_len: usize) -> (RaftStore, Vec<LiveFile>
     for file in 0..3 {
         let indexes = file * ENTRIES_PER_FILE + 1..=(file + 1) * ENTRIES_PER_FILE;
         log.append(&Vec::from_iter(
-            indexes.map(|index| entry(index, 1, vec![7; entry_len])),
+            indexes.map(|index| entry_of_size(index, 1, entry_len)),
         ))
         .unwrap();
         store.seal_segment().unwrap();

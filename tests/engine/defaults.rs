@@ -11,7 +11,7 @@ use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions}
 use raft_rocks_testkit::{Effort, brief_and_thorough, scratch, small_files};
 
 use crate::common::{
-    append_mib, assert_refused, conf_state, copy_live, entries, entry, hard_state, snapshot,
+    append_mib, assert_refused, conf_state, copy_live, entries, entry_of_size, hard_state, snapshot,
 };
 
 /// `open` gets an empty and a missing directory. It must recommend `create`, and write nothing.
@@ -211,7 +211,7 @@ fn write_of_four_memtables_succeeds_and_survives_a_kill(effort: Effort) {
         let dir = scratch().unwrap();
         let killed = scratch().unwrap();
         let store = RaftStore::create(&dir, StoreOptions::default()).unwrap();
-        let large = (1..=count).map(|index| entry(index, 1, vec![7; (64 << 20) / count as usize]));
+        let large = (1..=count).map(|index| entry_of_size(index, 1, (64 << 20) / count as usize));
         let large = Vec::from_iter(large);
 
         store.group(id).unwrap().append(&large).unwrap();

@@ -9,7 +9,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::common::{conf_state, copy_store, entries, entry, hard_state, tamper, unsynced};
+use crate::common::{
+    conf_state, copy_store, entries, entry, entry_of_size, hard_state, tamper, unsynced,
+};
 use raft::eraftpb::Entry;
 use raft_rocks::internal::record::{self, LastIndex};
 use raft_rocks::internal::{Reason, ScrubPosition};
@@ -475,7 +477,7 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
 
             // Each round appends 200 entries, which replace all but 80 of the previous round.
             let first = 1 + 80 * round;
-            let long = |index| entry(index, round + 1, vec![index as u8; 1000]);
+            let long = |index| entry_of_size(index, round + 1, 1000);
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
             storage.append(&entries).unwrap();
 

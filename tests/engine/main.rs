@@ -77,6 +77,7 @@ mod starts;
 mod store;
 mod store_batch;
 mod sync_marker;
+mod unapplied_logs;
 mod wal_corruption;
 mod wal_dir;
 mod wal_gaps;

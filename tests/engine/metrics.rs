@@ -13,7 +13,7 @@ use raft_rocks::metrics::{Kind, METRICS, Metric};
 use raft_rocks::{MemoryBudget, RaftMachineStorage, Result, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
-use crate::common::{entries, entry, unsynced};
+use crate::common::{entries, entry_of_size, unsynced};
 use crate::process::{test_name, test_process};
 
 /// Metrics recorded since the last call.
@@ -105,7 +105,7 @@ fn appends_batches_and_syncs(recorded: &Recorded) {
     recorded.take();
 
     storage.append(&entries(1..8, 1)).unwrap();
-    storage.append(&[entry(8, 1, vec![7; 1000])]).unwrap();
+    storage.append(&[entry_of_size(8, 1, 1000)]).unwrap();
     storage.set_commit(3).unwrap();
 
     let taken = recorded.take();
@@ -150,7 +150,7 @@ fn queue(recorded: &Recorded) {
         let storage = storage.clone();
         move || {
             for index in 1..9 {
-                let append = [entry(index, 1, vec![7; 16 << 10])];
+                let append = [entry_of_size(index, 1, 16 << 10)];
                 storage.batch().append(&append).submit(|_| {}).unwrap();
             }
         }
@@ -247,7 +247,7 @@ fn memory(recorded: &Recorded) {
     let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     let write = |range: Range<u64>| {
         for index in range {
-            let entries = [entry(index, 1, vec![7; 1 << 10])];
+            let entries = [entry_of_size(index, 1, 1 << 10)];
             storage.append(&entries).unwrap();
         }
     };

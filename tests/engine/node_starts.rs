@@ -22,7 +22,7 @@ use raft_rocks_testkit::{fail_wal_writes, scratch};
 use tempfile::TempDir;
 
 use crate::common::sole_voter::{Node, change, drain, members, start};
-use crate::common::{assert_refused, conf_state, entries, entry, hard_state};
+use crate::common::{assert_refused, conf_state, entries, entry, entry_of_size, hard_state};
 
 /// A state machine that remembers its commands.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -557,7 +557,7 @@ fn committed_log(dir: &TempDir, voters: &[u64], count: u64) -> RaftMachineStorag
     let storage = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
     storage.bootstrap(conf_state(voters), b"").unwrap();
 
-    let log = Vec::from_iter((2..count + 2).map(|index| entry(index, 1, vec![7; 64 << 10])));
+    let log = Vec::from_iter((2..count + 2).map(|index| entry_of_size(index, 1, 64 << 10)));
     storage
         .batch()
         .append(&log)

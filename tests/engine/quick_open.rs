@@ -15,7 +15,7 @@ use raft_rocks::{
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::common::deadline::LoopDeadline;
-use crate::common::{self, conf_state, entries, entry, snapshot_files, tamper, unsynced};
+use crate::common::{self, conf_state, entries, entry_of_size, snapshot_files, tamper, unsynced};
 use crate::scenarios::cluster::{self, Cluster, Node, count};
 
 /// The applied index of each log that `create` writes.
@@ -46,7 +46,7 @@ fn term_of(index: u64) -> u64 {
 /// Creates a store whose groups have the same log of four terms.
 fn create(dir: &Path, groups: Range<u64>) {
     let store = RaftStore::open_or_create(dir, unsynced()).unwrap();
-    let log = (1..END).map(|index| entry(index, term_of(index), vec![7; 1000]));
+    let log = (1..END).map(|index| entry_of_size(index, term_of(index), 1000));
     let log: Vec<_> = log.collect();
     for id in groups {
         let group = store.group(id).unwrap();
@@ -365,7 +365,7 @@ fn scrub_skips_cached_entries() {
         .with_memtable_bytes(64 << 20)
         .with_scrub(continuous(256 << 10));
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
-    let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
+    let log = (1..=100).map(|index| entry_of_size(index, 1, 256 << 10));
     storage.append(&log.collect::<Vec<_>>()).unwrap();
 
     let passes = || storage.store().health().scrub_passes;

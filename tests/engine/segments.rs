@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{
     self, append_mib, churn, compact_keeping, conf_state, copy_live, database_dir, entries, entry,
-    hard_state, noise, snapshot, sst_corruption, table_bytes, tamper, unsynced,
+    entry_of_size, hard_state, noise, snapshot, sst_corruption, table_bytes, tamper, unsynced,
 };
 use raft_rocks::internal::record;
 use raft_rocks::internal::{STATE_COLUMN_FAMILY, ScrubPosition};
@@ -266,7 +266,7 @@ fn store_of_many_idle_groups_is_not_rewritten() {
     // which is small enough to be stored in the database.
     for (index, id) in (1..=3).flat_map(|index| (0..1_500).map(move |id| (index, id))) {
         let group = store.group(id).unwrap();
-        group.append(&[entry(index, 1, vec![7; 4 << 10])]).unwrap();
+        group.append(&[entry_of_size(index, 1, 4 << 10)]).unwrap();
         if index == 3 && id < 500 {
             group
                 .create_snapshot(1, &conf_state(&[1]), &[7; 32 << 10])
@@ -300,7 +300,7 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
                 .flat_map(|(count, size)| vec![size; count]);
             let log: Vec<_> = (1..)
                 .zip(sizes)
-                .map(|(index, size)| entry(index, 1, vec![7; size]))
+                .map(|(index, size)| entry_of_size(index, 1, size))
                 .collect();
 
             log.chunks(per_write)
@@ -328,7 +328,7 @@ fn size_of_a_log_with_one_large_entry_is_known() {
         if is_new {
             let group = store.group(1).unwrap();
             group
-                .append(&[entries(1..500, 1), vec![entry(500, 1, vec![7; 3 << 20])]].concat())
+                .append(&[entries(1..500, 1), vec![entry_of_size(500, 1, 3 << 20)]].concat())
                 .unwrap();
             compact_keeping(&group, 1);
         }
@@ -539,7 +539,7 @@ fn quick_open_of_many_groups_reads_little() {
     // Each group gets 12 entries, of which 6 are applied.
     for index in 1..=12 {
         for group in ids.iter().map(|id| store.group(*id).unwrap()) {
-            let entries = [entry(index, 1, vec![7; 1 << 10])];
+            let entries = [entry_of_size(index, 1, 1 << 10)];
             group
                 .batch()
                 .append(&entries)
@@ -603,7 +603,7 @@ fn full_segments_of_a_small_budget_are_not_merged() {
     let store = RaftStore::create(&dir, options.clone()).unwrap();
     let log = store.group(1).unwrap();
     for index in 1..=1024 {
-        log.append(&[entry(index, 1, vec![7; 32 << 10])]).unwrap();
+        log.append(&[entry_of_size(index, 1, 32 << 10)]).unwrap();
     }
 
     // A close waits for the merges that are due.

@@ -488,7 +488,7 @@ fn readers_see_the_whole_log_while_the_cache_shrinks() {
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let group = store.group(0).unwrap();
     let log: Vec<_> = (1..5001)
-        .map(|index| common::entry(index, 1, vec![1; 100]))
+        .map(|index| common::entry_of_size(index, 1, 100))
         .collect();
     log.chunks(20).for_each(|run| group.append(run).unwrap());
 

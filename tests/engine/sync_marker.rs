@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::common::deadline::LoopDeadline;
 use crate::common::sync_marker_file;
 use crate::common::{
-    copy_live, copy_store, database_dir, entries, entry, hard_state, unsynced, wal_files,
+    copy_live, copy_store, database_dir, entries, entry_of_size, hard_state, unsynced, wal_files,
 };
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
@@ -67,7 +67,7 @@ impl Crashed {
             RaftMachineStorage::open_or_create(live.path(), options(recycle_wal)).unwrap();
         let write = || {
             let index = storage.log_range().end;
-            let entries = [entry(index, index, vec![index as u8; 5 * PAGE])];
+            let entries = [entry_of_size(index, index, 5 * PAGE)];
             let state = hard_state(index, 1, 0);
             let batch = storage.batch().append(&entries).set_hard_state(&state);
             batch.write().unwrap();
@@ -370,7 +370,7 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
         // The open flushes the recovered entries and starts a new WAL.
         let storage = open(live.path()).unwrap();
         for index in 50..55 {
-            let large = [entry(index, 2, vec![7; 5 * PAGE])];
+            let large = [entry_of_size(index, 2, 5 * PAGE)];
             storage.append(&large).unwrap();
             let written = index - 49;
             if written == synced {

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::common::deadline::LoopDeadline;
 use crate::common::{
-    copy_live, copy_store, database_dir, entries, entry, hard_state, sync_marker_file, wal_files,
+    copy_live, copy_store, database_dir, entries, entry_of_size, hard_state, sync_marker_file,
+    wal_files,
 };
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
@@ -279,7 +280,7 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions(effort: Ef
             for index in 1..=WRITES_PER_GROUP {
                 // Most writes are small; some exceed the memtable, and so force a new WAL.
                 let len = if index % 50 == 0 { 200_000 } else { 600 };
-                let entries = [entry(index, 1, vec![7; len])];
+                let entries = [entry_of_size(index, 1, len)];
                 let batch = storage.batch().append(&entries).put("kv", "key", "value");
                 let dir = dir.path().to_owned();
                 let sender = sender.clone();
@@ -359,7 +360,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         let earlier_syncs = store.stats().wal_syncs;
         // Most writes are small; some exceed the memtable.
         let len = if count % 49 == 48 { 200_000 } else { 600 };
-        let entries = [entry(index, 1, vec![7; len])];
+        let entries = [entry_of_size(index, 1, len)];
         let batch = storage
             .batch()
             .append(&entries)

@@ -24,7 +24,8 @@ use crate::common::disks::{leave_free, run_rounds};
 use crate::common::groups::Group;
 use crate::common::workload::{Expected, Workload};
 use crate::common::{
-    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, noise, table_bytes,
+    append_mib, compact_keeping, conf_state, database_dir, entry, entry_of_size, hard_state, noise,
+    table_bytes,
 };
 
 const GROUPS: u64 = 3;
@@ -525,7 +526,7 @@ const APPENDS: [Append; 3] = [
 /// Returns 1 MiB of entries that continue the log of group 0.
 fn next_mib(store: &RaftStore) -> Vec<Entry> {
     let next = store.group(0).unwrap().log_range().end;
-    let entries = (next..next + ENTRIES_PER_MIB).map(|index| entry(index, 1, vec![7; 16 << 10]));
+    let entries = (next..next + ENTRIES_PER_MIB).map(|index| entry_of_size(index, 1, 16 << 10));
     entries.collect()
 }
 
@@ -748,7 +749,7 @@ fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
         // Almost fill the memtable of 16 MiB before the large write.
         append_mib(&storage, 15);
         let next = storage.log_range().end;
-        let entries = (next..next + WRITE_MIB).map(|index| entry(index, 1, vec![7; 1 << 20]));
+        let entries = (next..next + WRITE_MIB).map(|index| entry_of_size(index, 1, 1 << 20));
         storage.append(&entries.collect::<Vec<_>>()).unwrap();
 
         drop(storage);
@@ -773,7 +774,7 @@ fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
         // Each write fits into a memtable, but no two of the large ones fit together.
         for (index, kib) in (1..).zip([12_000, 12_000, 1, 15_000, 15_000, 400, 16_384]) {
             storage
-                .append(&[entry(index, 1, vec![7; kib << 10])])
+                .append(&[entry_of_size(index, 1, kib << 10)])
                 .unwrap();
         }
         storage.store().seal_segment().unwrap();
@@ -983,7 +984,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
                 for id in (0..16).cycle().take(16 * disk_mib as usize) {
                     let group = store.group(id).unwrap();
                     let index = group.log_range().end;
-                    group.append(&[entry(index, 1, vec![7; 64 << 10])]).unwrap();
+                    group.append(&[entry_of_size(index, 1, 64 << 10)]).unwrap();
                     // Compact a tenth of a log at a time. Adding the id staggers the groups.
                     if index > kept && (index + id).is_multiple_of(kept / 10) {
                         compact_keeping(&group, kept - kept / 10);
@@ -1043,7 +1044,7 @@ fn new_log_is_longer_than_its_records() {
 
             for index in 1..=50 {
                 storage
-                    .append(&[entry(index, 1, vec![7; 16 << 10])])
+                    .append(&[entry_of_size(index, 1, 16 << 10)])
                     .unwrap();
                 lengths.insert(storage.store().disk_usage().unwrap().wal_bytes);
             }

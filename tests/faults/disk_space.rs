@@ -20,7 +20,8 @@ use crate::common::disks::{leave_free, run_rounds};
 use crate::common::sizes::is_full_size;
 use crate::common::sole_voter::{lead_waiting_learner, write_and_compact};
 use crate::common::{
-    append_mib, compact_keeping, conf_state, entry, hard_state, noise, snapshot_files,
+    append_mib, compact_keeping, conf_state, entry, entry_of_size, hard_state, noise,
+    shrinking_entry, snapshot_files,
 };
 use crate::disk_full::reserved;
 
@@ -69,7 +70,7 @@ fn free_mib(disk: &Disk) -> u64 {
 /// Appends one entry of `kib` KiB, and returns whether the store had the space for it.
 fn append_kib(log: &RaftMachineStorage, kib: usize) -> bool {
     let next = log.log_range().end;
-    let is_written = fits(log.append(&[entry(next, 1, vec![7; kib << 10])]));
+    let is_written = fits(log.append(&[entry_of_size(next, 1, kib << 10)]));
     assert_eq!(log.log_range().end, next + u64::from(is_written));
     is_written
 }
@@ -120,6 +121,36 @@ fn own_entries_are_refused_until_a_compaction() {
     });
 }
 
+/// Text fills the disk, and stops shrinking when the disk is half full, or never. No accepted write
+/// may fail, and the full store must still free its space.
+#[test]
+fn entries_that_stop_shrinking_are_refused_in_time() {
+    on_disks_for(Effort::Brief, 64, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+
+        for (group, stops_shrinking) in [(0, true), (1, true), (1, false)] {
+            let log = store.group(group).unwrap();
+            let first = log.log_range().end;
+            let text_mib_max = if stops_shrinking { 64 } else { u64::MAX };
+            let append_text = |index| fits(log.append(&[shrinking_entry(index, 1, 256 << 10)]));
+            let texts = (first..)
+                .take_while(|index| (index - first) / 4 < text_mib_max && append_text(*index));
+
+            // The disk is too small for this much text without compression.
+            let text_mib = texts.count() / 4;
+            assert!(text_mib >= 64, "only {text_mib} MiB fit");
+            fill(&log);
+
+            assert!(store.health().failure.is_none());
+            let end = log.log_range().end;
+            log.read_entries(first..end, None).unwrap();
+            compact_keeping(&log, 0);
+            until_blocking("health", || store.health().is_ok().then_some(()));
+            settle(&store);
+        }
+    });
+}
+
 /// Another group fills the disk after `check_space` has accepted 2 MiB, as can happen before a
 /// driver writes its Ready. A plain append is refused, but an unchecked one must succeed.
 #[test]
@@ -132,7 +163,7 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
         fill(&other);
         let full = keep_full(&other);
 
-        let entries = [entry(1, 1, vec![7; 2 << 20])];
+        let entries = [entry_of_size(1, 1, 2 << 20)];
         let (sender, outcome) = std::sync::mpsc::channel();
         assert!(!fits(log.append(&entries)));
 
@@ -168,7 +199,7 @@ fn writes_of_many_memtables_leave_a_way_out() {
                     // 64 entries of 16 KiB make a MiB.
                     let indexes = (log.log_range().end..).take(64 * write_mib);
                     fits(log.append(&Vec::from_iter(
-                        indexes.map(|index| entry(index, 1, vec![7; 16 << 10])),
+                        indexes.map(|index| entry_of_size(index, 1, 16 << 10)),
                     )))
                 };
 

@@ -331,7 +331,7 @@ fn slide_bulk(store: &RaftStore) -> Result<()> {
     // With a producer, even one that does nothing, the log can be compacted without a snapshot.
     storage.set_snapshot_producer(Some(Arc::new(drop)));
     let index = storage.log_range().end;
-    storage.append(&[common::entry(index, 1, vec![index as u8; 1 << 20])])?;
+    storage.append(&[common::entry_of_size(index, 1, 1 << 20)])?;
     storage
         .batch()
         .set_applied(index)

@@ -13,7 +13,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 
-use crate::common::{append_mib, database_dir, entry, tables, wal_files};
+use crate::common::{append_mib, database_dir, entry, entry_of_size, tables, wal_files};
 use crate::io_shim::{Places, Point, ShimRun, shim};
 use crate::process::{test_name, test_process};
 
@@ -114,7 +114,7 @@ fn syncs_with_new_blocks(storage: &RaftMachineStorage, dir: &Path, len: usize, c
     for _ in 0..count {
         let before = written_end();
         let index = storage.log_range().end;
-        storage.append(&[entry(index, 1, vec![7; len])]).unwrap();
+        storage.append(&[entry_of_size(index, 1, len)]).unwrap();
         syncs += u64::from(written_end() != before);
     }
     syncs

@@ -11,7 +11,7 @@ use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{scratch, settle, until_blocking};
 
-use crate::common::{self, conf_state, entry, noise, unsynced};
+use crate::common::{self, conf_state, entry, entry_of_size, noise, unsynced};
 use crate::process::{test_name, test_process};
 
 const FAMILY: &str = "rows";
@@ -56,7 +56,7 @@ fn limit_open_files(max: u64) {
 }
 
 fn append(group: &RaftMachineStorage, len: usize) -> Result<()> {
-    group.append(&[entry(group.log_range().end, 1, vec![7; len])])
+    group.append(&[entry_of_size(group.log_range().end, 1, len)])
 }
 
 /// Requests a pass of the scrub, which verifies the stored data, and waits until a pass has ended.
@@ -350,7 +350,8 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
 
     // Each round ends the data at one place with its own byte, `mark`, to find it in the image.
     for (place, mark) in places.into_iter().zip(0xa1_u8..) {
-        let store = RaftStore::create(disk.store(), options()).unwrap();
+        let options = options().with_compress_bytes_min(None);
+        let store = RaftStore::create(disk.store(), options).unwrap();
         let data = |of: &str, is_last: bool| {
             // With this much noise, RocksDB does not compress a row.
             let byte = if of == place && is_last { mark } else { 1 };

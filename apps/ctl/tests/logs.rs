@@ -251,7 +251,9 @@ fn repair_reads_recycled_logs() {
     let opened = RaftStore::open_or_create(&store, options).unwrap();
     let storage = opened.group(0).unwrap();
     for index in 1..401 {
-        storage.append(&[entry(index, 1, vec![7; 1000])]).unwrap();
+        storage
+            .append(&common::entries_of(index..index + 1, 1, 1000))
+            .unwrap();
     }
     drop((storage, opened));
     assert_eq!(on(&store, &["verify"]).code, 0);

@@ -143,6 +143,10 @@ impl Layout for OneFamily {
         false
     }
 
+    fn verified_commands(&self, _group: u64, _indexes: Range<u64>) -> Vec<Range<u64>> {
+        Vec::new()
+    }
+
     fn metadata_scan_options(&self) -> ReadOptions {
         scan_options(ScanLength::Short)
     }

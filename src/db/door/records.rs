@@ -6,18 +6,16 @@
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
-use raft::eraftpb::Entry;
-
 use super::Db;
 use crate::db::parts::Parts;
 use crate::db::records::entries::Caching;
 use crate::db::records::layout::Layout;
 use crate::db::rocks::format_record;
 use crate::error::Result;
+use crate::format::keys;
 use crate::format::keys::Meta;
 use crate::format::limits::check_len;
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
-use crate::format::{compression, keys};
 
 /// # Reads
 impl Db {
@@ -145,6 +143,11 @@ impl Db {
     /// Returns whether all these entries are known to be stored, without reading any.
     pub(crate) fn lists_entries(&self, group: u64, indexes: Range<u64>) -> bool {
         self.layout().lists_entries(group, indexes)
+    }
+
+    /// See [`Layout::verified_commands`].
+    pub(crate) fn verified_commands(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>> {
+        self.layout().verified_commands(group, indexes)
     }
 
     #[inline]
@@ -276,21 +279,5 @@ impl Db {
         let group_keys = keys::group_range(group);
         raw.delete_records(changes, &group_keys.start, &group_keys.end)?;
         layout.delete_outside_raft_family(changes, group)
-    }
-
-    /// Returns whether the options say to compress the data of an entry.
-    #[inline]
-    pub(crate) fn compresses(&self, entry: &Entry) -> bool {
-        let min = self.compress_bytes_min;
-        min.is_some_and(|min| entry.data.len() >= min)
-    }
-
-    /// Compresses the data of an entry, if the options say so and it helps.
-    #[inline]
-    pub(crate) fn compress(&self, entry: &Entry) -> Option<Vec<u8>> {
-        if !self.compresses(entry) {
-            return None;
-        }
-        compression::compress(&entry.data)
     }
 }

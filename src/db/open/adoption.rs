@@ -70,7 +70,7 @@ impl Adoption {
         let borrowed = Borrowed::new(rocks, column_family, options)?;
         let adoption = Adoption {
             chain: Arc::clone(&borrowed.chain),
-            db: Db::of_borrowed(borrowed, options),
+            db: Db::of_borrowed(borrowed),
         };
         adoption.check_family(if_missing)?;
         Ok(adoption)

@@ -14,6 +14,7 @@
 //!
 //! The [parent module](super) defines cuts and orphans.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -160,7 +161,13 @@ impl PlannedOpen {
         if are_files_intact && !has_verified_files {
             self.log_doubt(&Doubt::Uncovered);
         }
-        Ok(Db::of_own(own, options, has_verified_files))
+        if has_verified_files {
+            let files = self.plan.entry_files.iter();
+            let names = HashSet::<_>::from_iter(files.map(|file| file.path.file_name()));
+            own.segments
+                .note_recovered_files(|path| names.contains(&path.file_name()))?;
+        }
+        Ok(Db::of_own(own, has_verified_files))
     }
 
     /// Returns whether all SST files of the entries match their checksums.

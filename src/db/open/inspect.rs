@@ -92,14 +92,14 @@ impl Inspection {
             }
 
             let is_unreadable = match files.ssts.get(number) {
-                Some(file) => matches!(file.origin, Err(Fault::Footer | Fault::Block)),
+                Some(file) => matches!(file.properties, Err(Fault::Footer | Fault::Block)),
                 None => files.manifest.hole.is_none() && files.orphans.is_empty(),
             };
             if is_unreadable {
                 // Describe the file as one that only RocksDB can verify, which the plan accepts.
                 let unverified = SstFile {
                     len: listed.len,
-                    origin: Ok(None),
+                    properties: Ok(None),
                 };
                 files.ssts.insert(*number, unverified);
                 has_corrupt_file = true;

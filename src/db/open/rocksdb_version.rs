@@ -101,7 +101,7 @@ fn parse(version: &str) -> Option<Version> {
 /// Returns whether an SST file has a newer format than the supported versions of RocksDB read.
 fn has_sst_of_newer_format(db_dir: &Path) -> Result<bool> {
     for (_, file) in list_numbered(db_dir, ".sst")? {
-        if sst_file::read(&file)?.origin == Err(sst_file::Fault::NewerFormat) {
+        if sst_file::read(&file)?.properties == Err(sst_file::Fault::NewerFormat) {
             return Ok(true);
         }
     }
@@ -152,8 +152,8 @@ mod tests {
 
         // The store's own reader understands the SST files of this version.
         let (number, sst) = list_numbered(dir.path(), ".sst").unwrap().remove(0);
-        let origin = sst_file::read(&sst).unwrap().origin.unwrap();
-        assert_eq!(origin.unwrap().number, number);
+        let properties = sst_file::read(&sst).unwrap().properties.unwrap();
+        assert_eq!(properties.unwrap().origin.number, number);
     }
 
     /// RocksDB's error "not supported" stays as it is, until an `OPTIONS` file shows that a newer

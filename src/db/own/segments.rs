@@ -19,17 +19,18 @@ pub(crate) mod read;
 pub(crate) mod states;
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rocksdb::{LiveFile, WriteBatch};
 
-use self::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
+use self::map::{Edit, Extent, SegmentMap, Span};
 use self::states::States;
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::families::Families;
+use crate::db::rocks::plain_sizes::ENTRY_OVERHEAD_BYTES;
 use crate::error::Result;
 use crate::format::write_batch::{BatchCursor, BatchJoiner, EntryChange, EntryOp, PutKey, PutTag};
 use crate::format::{keys, record};
@@ -61,6 +62,9 @@ pub(crate) struct Segments {
     pub(crate) moving: RwLock<()>,
     /// The segment of the first memtable since the open.
     pub(crate) first: u64,
+    /// The spans of the SST files that the open has made of the WAL. Unset unless all other files
+    /// have matched their checksums.
+    recovered: OnceLock<Vec<Span>>,
     /// The segment of the latest write.
     latest: AtomicU64,
     /// The bytes that begin a put into the family of group 0.
@@ -128,14 +132,15 @@ impl ExtentBuilder {
             segment,
             bytes: 0,
             is_open: false,
+            has_only_commands: true,
         };
         ExtentBuilder { extent, drift: 0 }
     }
 
     /// Adds the next entry. If it begins another extent, returns the previous one.
     #[inline]
-    fn push(&mut self, record_len: usize) -> Option<Extent> {
-        let bytes = record_len as u64 + ENTRY_OVERHEAD_BYTES;
+    fn push(&mut self, record: &[u8]) -> Option<Extent> {
+        let bytes = record.len() as u64 + ENTRY_OVERHEAD_BYTES;
         let mut full_extent = None;
 
         if self.extent.bytes > 0 {
@@ -151,6 +156,7 @@ impl ExtentBuilder {
 
         self.extent.end += 1;
         self.extent.bytes += bytes;
+        self.extent.has_only_commands &= record::is_command(record);
         full_extent
     }
 
@@ -313,8 +319,8 @@ impl MapUpdate<'_> {
         // Divide the puts into extents. Each full extent enters the map at once, and the last one
         // stays in the builder.
         let mut builder = ExtentBuilder::new(change.indexes.start, *segment);
-        out.add_through(cursor, change, *segment, |record_len| {
-            if let Some(full_extent) = builder.push(record_len) {
+        out.add_through(cursor, change, *segment, |record| {
+            if let Some(full_extent) = builder.push(record) {
                 map.insert(group, full_extent, edits);
             }
         });

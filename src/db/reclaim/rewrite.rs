@@ -73,7 +73,7 @@ pub(crate) fn space_for_rewrite(db: &dyn Rewriter, rewrite: &Rewrite) -> Result<
     }
 
     let parts = db.parts();
-    let mut ssts = parts.families.live_ssts()?;
+    let mut ssts = parts.families.plain_ssts()?;
     ssts.retain(|sst| sst.column_family_name == rewrite.family);
     let total_bytes = size_of_ssts(&ssts);
     let linked_bytes = size_of_ssts(ssts.iter().filter(|sst| parts.families.is_linked(sst)));

@@ -78,6 +78,10 @@ pub(crate) trait Layout: Send + Sync {
     /// Returns whether all these entries are known to be stored, without reading any.
     fn lists_entries(&self, group: u64, indexes: Range<u64>) -> bool;
 
+    /// Returns ascending runs within `indexes` that are known to have no configuration change, and
+    /// whose files have matched their checksums at the open. Reads no entry.
+    fn verified_commands(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>>;
+
     /// Returns the options for a scan of one group's metadata records.
     fn metadata_scan_options(&self) -> ReadOptions;
 

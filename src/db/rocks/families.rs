@@ -9,6 +9,7 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
 
 use super::options::{LEVEL_ZERO_SSTS_MAX, database_error};
+use super::plain_sizes::PlainSizes;
 use crate::config::{ROCKSDB_MEMTABLE_BYTES, has_segments};
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::page_cache::evict_from_page_cache;
@@ -70,6 +71,7 @@ pub(crate) struct Families {
     setup: Setup,
     /// The size of the last write to the active memtables; see [`Families::uncounted_bytes`].
     pub(crate) last_write_bytes: AtomicU64,
+    plain_sizes: PlainSizes,
 }
 
 /// The state of the SST files and of RocksDB's background work at one moment.
@@ -93,6 +95,7 @@ impl Families {
             raft_family: raft_family.to_owned(),
             setup,
             last_write_bytes: AtomicU64::new(0),
+            plain_sizes: PlainSizes::default(),
         })
     }
 
@@ -419,6 +422,15 @@ impl Families {
     /// Returns the SST files of all families that are part of the database now.
     pub(crate) fn live_ssts(&self) -> Result<Vec<LiveFile>> {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
+    }
+
+    /// Lists the SST files like [`live_ssts`](Self::live_ssts), but those of entries with their
+    /// [plain sizes](super::plain_sizes).
+    pub(crate) fn plain_ssts(&self) -> Result<Vec<LiveFile>> {
+        let mut files = self.live_ssts()?;
+        self.plain_sizes
+            .apply(&mut files, |file| self.path_of(file));
+        Ok(files)
     }
 
     /// Returns the highest key in the SST files of a family, or `None` if the family has no such

@@ -48,6 +48,10 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 /// 4 ms for a request.
 const SST_PART_LEN: u64 = 1 << 20;
 
+/// A negative level is LZ4's acceleration. With the default of 1, blocks that do not shrink took a
+/// tenth of a store's CPU time. This level halves that, and text takes a twentieth more space.
+const SEGMENT_LZ4_LEVEL: i32 = -8;
+
 /// The number of WALs to recycle: the one in use, and one for a memtable that awaits its flush.
 const RECYCLED_WALS_MAX: usize = 2;
 
@@ -121,7 +125,7 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     // writer at a time anyway.
     rocks.set_allow_concurrent_memtable_write(false);
 
-    // Compression would not pay: most entries are deleted before they reach a lower level.
+    // The families of entries and of rows turn compression on for themselves.
     rocks.set_compression_type(DBCompressionType::None);
 
     // Recycling requires the mode `PointInTime`, which silently drops all records after corruption.
@@ -205,7 +209,7 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_memtable_whole_key_filtering(true);
 
-    // Unlike entries, rows stay for long, and each compaction writes them again.
+    // Rows stay for long, and each compaction writes them again.
     rocks.set_compression_type(DBCompressionType::Lz4);
 
     // With a memory budget, a memtable is flushed long before it has its configured size, so scale
@@ -219,10 +223,22 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     rocks
 }
 
+/// Returns whether the SST files of entries get compressed blocks.
+pub(crate) fn compresses_blocks(options: &StoreOptions) -> bool {
+    options.compress_bytes_min.is_some()
+}
+
 /// Returns the options of a family of segments. RocksDB moves each new SST file to the last level
 /// without a copy, and leaves it there.
 fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
+
+    // Small entries hardly shrink one by one, but a block of them does. The flush does that work.
+    if compresses_blocks(options) {
+        rocks.set_compression_type(DBCompressionType::Lz4);
+        let [window_bits, strategy, dictionary_len] = [-14, 0, 0];
+        rocks.set_compression_options(window_bits, SEGMENT_LZ4_LEVEL, strategy, dictionary_len);
+    }
 
     // Let each file leave level 0 at once, because RocksDB cannot drop a file from that level.
     rocks.set_level_zero_file_num_compaction_trigger(1);

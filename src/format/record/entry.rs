@@ -96,6 +96,12 @@ pub(crate) fn append_entry(
     Ok(())
 }
 
+/// Returns whether an encoded entry has the type `EntryNormal`. Verifies nothing.
+#[inline]
+pub(crate) fn is_command(record: &[u8]) -> bool {
+    matches!(record, [_format, KIND_ENTRY, ..])
+}
+
 /// A verified entry that borrows its encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryView<'a> {

@@ -285,13 +285,17 @@ pub struct ExtentRecord {
     /// The segment of the entries.
     #[prost(uint64, tag = "2")]
     pub segment: u64,
-    /// The size of the entries in an SST file, in bytes.
+    /// The size of the entries in an SST file without compressed blocks, in bytes.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     /// Whether the extent continues past `end` up to the group's last index, so that appends can
     /// lengthen it without rewriting this record.
     #[prost(bool, tag = "4")]
     pub is_open: bool,
+    /// Whether the extent is known to have no configuration change. A build that lacks this field
+    /// drops it when it changes the extent.
+    #[prost(bool, tag = "5")]
+    pub has_only_commands: bool,
 }
 
 impl From<&eraftpb::HardState> for HardState {

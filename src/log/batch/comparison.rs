@@ -24,7 +24,7 @@ pub(crate) fn paths_agree(
         Ok(None) => return true,
         Err(_) => return false,
     };
-    let Ok(Some(mut general_effect)) = general.add_write(keys.group, state, write) else {
+    let Ok(Some(mut general_effect)) = general.add_write(keys.group, state, write, None) else {
         return false;
     };
     let (Some(fast), Some(general)) = (fast.finish().changes, general.finish().changes) else {
@@ -60,8 +60,8 @@ fn bytes_in_segment(changes: &EncodedBatch, segment: Option<u64>) -> Vec<u8> {
     let mut joined = BatchJoiner::new(&mut buffer);
     let mut cursor = joined.begin(changes);
     for change in changes.entries() {
-        // The callback gets the length of each entry, which is not needed here.
-        joined.add_through(&mut cursor, change, segment, drop);
+        // The callback gets the record of each entry, which is not needed here.
+        joined.add_through(&mut cursor, change, segment, |_| {});
     }
     joined.finish(cursor);
     joined.bytes().to_vec()

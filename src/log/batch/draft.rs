@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use super::checks::{
     INDEX_MAX, check_next_entry, check_term_is_stored, invalid_snapshot, is_conf_change,
 };
+use super::compressor::Attempt;
 use super::encoded::{AppendedRun, AppendedRuns};
 use super::members::check_members;
 use super::request::{Compact, IncomingSnapshot, RareParts, Rewind, Write};
@@ -46,8 +47,8 @@ pub(super) struct Draft<'a> {
     /// The highest index that has a key on disk or in `changes`. After a truncation it lies beyond
     /// the last index, and [`Draft::delete_tail`] deletes the keys in between.
     highest_stored_index: u64,
-    /// Whether an entry was compressed, so that `changes` may be much shorter than estimated.
-    pub has_compressed: bool,
+    /// `None` if no entry of this write is to be compressed.
+    pub compression: Option<&'a mut Attempt>,
 }
 
 impl<'a> Draft<'a> {
@@ -56,6 +57,7 @@ impl<'a> Draft<'a> {
         group: u64,
         state: &GroupState,
         changes: &'a mut BatchEncoder,
+        compression: Option<&'a mut Attempt>,
     ) -> Self {
         Draft {
             db,
@@ -66,7 +68,7 @@ impl<'a> Draft<'a> {
             installs_snapshot: false,
             unchanged_up_to: state.last_index(),
             highest_stored_index: state.last_index(),
-            has_compressed: false,
+            compression,
         }
     }
 
@@ -167,7 +169,7 @@ impl<'a> Draft<'a> {
         if !write.entries.is_empty() {
             check_term_is_stored(&self.next, write.hard_state.as_ref())?;
         }
-        for entries in std::iter::once(&write.entries).chain(&rare_parts.runs) {
+        for entries in write.runs() {
             self.append(entries)?;
         }
 
@@ -331,8 +333,8 @@ impl<'a> Draft<'a> {
             }
 
             key.set_index(entry.index);
-            let compressed = self.db.compress(entry);
-            self.has_compressed |= compressed.is_some();
+            let compression = self.compression.as_mut();
+            let compressed = compression.and_then(|attempt| attempt.compress(entry));
             let compressed = compressed.as_deref();
             let encode =
                 |out: &mut Vec<u8>| record::append_entry(self.group, entry, compressed, out);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::buffer::WriteBuffer;
 use super::checks::{check_keeps_acknowledged, has_same_term_and_vote, may_shorten_log};
+use super::compressor::{Attempt, Compressor};
 use super::draft::Draft;
 use super::encoded::{Effect, EncodedWrite, Replacement, Update};
 use super::extension::{self, ExtensionKeys, LogEnd};
@@ -11,12 +12,28 @@ use super::owner::update_owner;
 use super::request::{RareParts, Write};
 use super::states::put_state_records;
 use crate::commit::demand::SyncNeed;
+use crate::config::StoreOptions;
 use crate::db::Db;
 use crate::error::{Error, Reason, Result};
 use crate::log::group_state::{GroupState, Violation};
 
 /// The estimated size of the deletions that destroy a group.
 pub(crate) const DESTROY_BYTES: usize = 512;
+
+/// What the encoding keeps from one write of a group to the next.
+pub(crate) struct GroupEncoding {
+    pub keys: ExtensionKeys,
+    pub compressor: Compressor,
+}
+
+impl GroupEncoding {
+    pub(crate) fn new(db: &Db, group: u64, options: &StoreOptions) -> Self {
+        GroupEncoding {
+            keys: ExtensionKeys::new(db, group),
+            compressor: Compressor::new(options.compress_bytes_min),
+        }
+    }
+}
 
 /// Validates the parts of one atomic write, and encodes them into one buffer. Writes nothing.
 ///
@@ -52,12 +69,13 @@ impl<'a> WriteEncoder<'a> {
         group: u64,
         state: &GroupState,
         write: &Write<'_>,
+        compression: Option<&mut Attempt>,
     ) -> Result<Option<Effect>> {
         let no_rare_parts = RareParts::default();
         let rare_parts = write.rare_parts.as_deref().unwrap_or(&no_rare_parts);
 
         let changes = self.buffer.begin_part(write.estimated_len());
-        let mut draft = Draft::new(self.db, group, state, changes);
+        let mut draft = Draft::new(self.db, group, state, changes, compression);
         draft.apply(write, rare_parts)?;
         check_as_a_whole(state, &draft.next, write, rare_parts)?;
         draft.delete_tail()?;
@@ -101,7 +119,9 @@ impl<'a> WriteEncoder<'a> {
             sync,
             update: Update::Replace(Box::new(replacement)),
         };
-        self.buffer.has_compressed |= draft.has_compressed;
+        self.buffer.has_compressed |= draft
+            .compression
+            .is_some_and(|attempt| attempt.has_compressed());
         Ok(Some(effect))
     }
 

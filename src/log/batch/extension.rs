@@ -147,7 +147,7 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
 /// Adds an extension to `buffer`. `end` must be the result of [`end_after`] for this write.
 ///
 /// Returns `None` if the write needs the general path after all: an entry is invalid, has another
-/// term, is a configuration change, or has to be compressed.
+/// term, or is a configuration change. No entry is compressed.
 #[inline(always)]
 pub(super) fn encode(
     db: &Db,
@@ -175,7 +175,6 @@ pub(super) fn encode(
         if previous_index.checked_add(1) != Some(entry.index)
             || entry.term != last.last_term
             || is_conf_change(entry)
-            || db.compresses(entry)
             || check_len("record", len).is_err()
         {
             return Ok(None);

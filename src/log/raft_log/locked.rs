@@ -23,9 +23,9 @@ use crate::db::Db;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::comparison::paths_agree;
-use crate::log::batch::encode::WriteEncoder;
+use crate::log::batch::encode::{GroupEncoding, WriteEncoder};
 use crate::log::batch::encoded::{Effect, EncodedWrite};
-use crate::log::batch::extension::{self, ExtensionKeys};
+use crate::log::batch::extension;
 use crate::log::batch::request::Write;
 use crate::log::group_state::GroupState;
 use crate::snapshots::SnapshotDir;
@@ -50,7 +50,7 @@ pub(super) struct LockedWrite<'a> {
 /// An open group that the write changes.
 struct LockedGroup<'a> {
     log: &'a RaftLog,
-    writer: FairMutexGuard<'a, ExtensionKeys>,
+    writer: FairMutexGuard<'a, GroupEncoding>,
     /// The position in [`LockedWrite::parts`] of the latest part that changes this group.
     latest_part: Option<usize>,
     is_destroyed: bool,
@@ -156,13 +156,19 @@ impl<'a> LockedWrite<'a> {
         let previous_effect = group
             .latest_part
             .and_then(|position| self.parts.get(position)?.effect.as_ref());
-        let effect = match previous_effect {
-            Some(previous) => {
-                let state = log.state(|published| previous.next_state(published));
-                encoder.add_write(log.group, &state, write)?
-            }
-            None => group.add_first_write(encoder, write)?,
+        let mut compression = group.writer.compressor.begin(write);
+        let effect = if previous_effect.is_none() && compression.is_none() {
+            group.add_first_write(encoder, write)?
+        } else {
+            let state = log.state(|published| match previous_effect {
+                Some(previous) => previous.next_state(published),
+                None => published.clone(),
+            });
+            encoder.add_write(log.group, &state, write, compression.as_mut())?
         };
+        if let Some(attempt) = compression {
+            group.writer.compressor.end(attempt);
+        }
 
         if effect.is_some() {
             group.latest_part = Some(self.parts.len());
@@ -349,8 +355,8 @@ impl<'a> LockedGroup<'a> {
         }
     }
 
-    /// Validates a write against the published state and encodes it. A plain append takes the fast
-    /// path of [`extension`].
+    /// Validates a write against the published state, and encodes it without compression. A plain
+    /// append takes the fast path of [`extension`].
     #[inline(always)]
     fn add_first_write(
         &mut self,
@@ -358,7 +364,7 @@ impl<'a> LockedGroup<'a> {
         write: &Write<'_>,
     ) -> Result<Option<Effect>> {
         let log = self.log;
-        let keys = &mut *self.writer;
+        let keys = &mut self.writer.keys;
         let copy_state = || log.state(GroupState::clone);
 
         if let Some(end) = log.state(|state| extension::end_after(state, write)) {
@@ -368,7 +374,7 @@ impl<'a> LockedGroup<'a> {
             }
         }
 
-        encoder.add_write(log.group, &copy_state(), write)
+        encoder.add_write(log.group, &copy_state(), write, None)
     }
 
     /// Publishes a part that the group commit has already acknowledged. Then trims the entry caches

@@ -15,7 +15,9 @@ use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{Effort, brief_and_thorough, until_work_ends};
 
 use super::{MIB, fits};
-use crate::common::{conf_state, database_dir, entry, hard_state, noise, snapshot};
+use crate::common::{
+    conf_state, database_dir, entry_of_size, hard_state, noise, shrinking_entry, snapshot,
+};
 
 const FAMILY: &str = "rows";
 /// The most files that the database may have. About ten of them are neither WALs nor SST files.
@@ -37,8 +39,13 @@ struct Group {
     refused_snapshots: u64,
 }
 
+/// The entries of every second term shrink, so a group's data begins and stops shrinking.
 fn entry_of((&index, &(term, len)): (&u64, &(u64, usize))) -> Entry {
-    entry(index, term, vec![(index + term) as u8; len])
+    if term.is_multiple_of(2) {
+        shrinking_entry(index, term, len)
+    } else {
+        entry_of_size(index, term, len)
+    }
 }
 
 impl Group {

@@ -146,11 +146,14 @@ pub fn from_env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
-/// Returns entries of one term with `len` bytes each.
+/// Returns entries of one term with `len` bytes each, which do not compress.
 pub fn entries_of(range: Range<u64>, term: u64, len: usize) -> Vec<Entry> {
-    range
-        .map(|index| entry(index, term, vec![index as u8; len]))
-        .collect()
+    let new_entry = |index| {
+        let mut data = vec![0; len];
+        fastrand::Rng::with_seed(index).fill(&mut data);
+        entry(index, term, data)
+    };
+    range.map(new_entry).collect()
 }
 
 pub fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {

@@ -13,9 +13,16 @@ use crate::common::{self, CORRUPT, LOST, Output, on};
 /// The name of the directory for the tool's temporary copies.
 const SCRATCH: &str = "temporary-copies";
 
-/// Returns a command that can be found in a file. A block of an SST file holds about 30 of them.
+/// Returns a command that can be found in a file. A block of an SST file holds about 30 of them,
+/// and their random padding keeps it from being compressed.
 pub fn command(group: u64, number: u64) -> String {
-    format!("{:_<500}", label(group, number))
+    let mut random = fastrand::Rng::with_seed(group << 32 | number);
+    let padding = std::iter::repeat_with(|| random.alphabetic());
+    label(group, number)
+        .chars()
+        .chain(padding)
+        .take(500)
+        .collect()
 }
 
 fn label(group: u64, number: u64) -> String {

@@ -12,7 +12,7 @@ use raft_rocks::internal::record;
 use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
 use serde_json::{Value, json};
 
-use crate::common::{self, entries, entries_of, hard_state, members, open};
+use crate::common::{self, entries, hard_state, members, open};
 use crate::model::{self, Change, Model, files};
 use crate::{ENTRIES, Places, assert_imported, random_entries, words};
 
@@ -400,7 +400,8 @@ fn import_drops_a_torn_write_only_on_request() {
 #[test]
 fn import_refuses_a_batch_with_another_compression() {
     let places = Places::new();
-    put_region(&engine(&places.source), 3, &entries_of(1..4, 1, 10_000), 3);
+    let texts = [1, 2, 3].map(|index| common::entry(index, 1, "text".repeat(2500)));
+    put_region(&engine(&places.source), 3, &texts, 3);
     let file = files(&places.source, ".raftlog").remove(0);
     let mut bytes = fs::read(&file).unwrap();
     // The file's header has 69 bytes, and the compression follows 7 bytes of the batch's length.

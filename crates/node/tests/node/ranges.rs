@@ -238,7 +238,7 @@ fn many_disjoint_ranges_cause_a_flush() {
 }
 
 #[test]
-fn rows_are_compressed_and_entries_are_not() {
+fn rows_and_entries_are_compressed() {
     let dir = scratch().unwrap();
     let storage = open(dir.path());
     let text = "a line of text ".repeat(10_000);
@@ -254,5 +254,5 @@ fn rows_are_compressed_and_entries_are_not() {
 
     let usage = storage.store().disk_usage().unwrap();
     assert!(usage.application_bytes < 15_000, "{usage:?}");
-    assert!(usage.log_bytes > 150_000, "{usage:?}");
+    assert!(usage.log_bytes < 15_000, "{usage:?}");
 }

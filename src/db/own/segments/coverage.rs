@@ -5,8 +5,11 @@
 //! is no longer in the MANIFEST, so no checksum is checked for it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
 
-use super::{Segments, family_of};
+use super::{Segments, family_of, span_of};
+use crate::config::has_segments;
 use crate::error::Result;
 use crate::format::keys;
 
@@ -37,6 +40,35 @@ impl Segments {
             };
             union.contains(&key(extent.first)) && union.contains(&key(extent.end - 1))
         }))
+    }
+
+    /// Notes the SST files of entries that have not matched a checksum, because the open has just
+    /// made them of the WAL. Their records may be those of another program.
+    pub(crate) fn note_recovered_files(&self, is_verified: impl Fn(&Path) -> bool) -> Result<()> {
+        let mut files = self.families.live_ssts()?;
+        files.retain(|file| {
+            has_segments(&file.column_family_name) && !is_verified(&self.families.path_of(file))
+        });
+
+        // A file with foreign keys has no span, and might concern any entry.
+        if let Some(spans) = files.iter().map(span_of).collect() {
+            self.recovered.get_or_init(|| spans);
+        }
+        Ok(())
+    }
+
+    /// Returns the runs of entries within `indexes` that are known to be commands, in files that
+    /// have matched their checksums at the open.
+    pub(super) fn verified_command_runs(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>> {
+        let Some(recovered) = self.recovered.get() else {
+            return Vec::new();
+        };
+
+        let map = self.map.lock();
+        let extents = map.parts(group, indexes).filter(|extent| {
+            extent.has_only_commands && !recovered.iter().any(|span| span.overlaps(group, extent))
+        });
+        extents.map(|extent| extent.first..extent.end).collect()
     }
 }
 

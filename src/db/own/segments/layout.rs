@@ -116,6 +116,10 @@ impl Layout for Segments {
         mapped_count == count
     }
 
+    fn verified_commands(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>> {
+        self.verified_command_runs(group, indexes)
+    }
+
     fn metadata_scan_options(&self) -> ReadOptions {
         // Prefix filters skip the SST files without metadata of the group.
         let mut options = scan_options(ScanLength::Short);

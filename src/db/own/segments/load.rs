@@ -1,7 +1,7 @@
 //! Reads the states and the segment map into memory.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -74,6 +74,7 @@ impl Segments {
             map: Mutex::new(map),
             moving: RwLock::default(),
             first,
+            recovered: OnceLock::new(),
             latest: first.into(),
             group_zero_tag: tag(0)?,
             // All other groups share one family, so group 1 stands for any of them.

@@ -22,10 +22,6 @@ pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// entries are; see [`Extent::drift_after`].
 const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
-/// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a
-/// sequence number.
-pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
-
 /// The additional bytes of an extent's first key in an SST file. Later keys share their prefix with
 /// the previous key.
 const EXTENT_OVERHEAD_BYTES: u64 = 40;
@@ -37,10 +33,12 @@ pub(crate) struct Extent {
     /// The index after the last entry.
     pub end: u64,
     pub segment: u64,
-    /// The size of the entries in an SST file.
+    /// The size of the entries in an SST file without compressed blocks.
     pub bytes: u64,
     /// Whether appends may lengthen the extent without a new record of it.
     pub is_open: bool,
+    /// Whether the extent is known to have no configuration change, so that an open can skip it.
+    pub has_only_commands: bool,
 }
 
 impl Extent {
@@ -51,6 +49,7 @@ impl Extent {
             segment: self.segment,
             bytes: self.bytes,
             is_open: self.is_open,
+            has_only_commands: self.has_only_commands,
         }
     }
 
@@ -62,6 +61,7 @@ impl Extent {
             segment,
             bytes,
             is_open,
+            has_only_commands,
         } = *record;
         if first >= end {
             return None;
@@ -73,6 +73,7 @@ impl Extent {
             segment,
             bytes,
             is_open,
+            has_only_commands,
         };
 
         // The indexes stay the same. The call only clamps the stored `bytes` to `1..=u32::MAX`, so
@@ -176,6 +177,16 @@ pub(crate) enum Span {
     GroupZero(Range<u64>),
 }
 
+impl Span {
+    /// Returns whether an entry of this extent of `group` lies in the span.
+    pub(crate) fn overlaps(&self, group: u64, extent: &Extent) -> bool {
+        match self {
+            Span::Segments(segments) => group != 0 && segments.contains(&extent.segment),
+            Span::GroupZero(indexes) => group == 0 && extent.part(indexes).is_some(),
+        }
+    }
+}
+
 /// The extents of one group's log.
 #[derive(Default)]
 struct GroupExtents {
@@ -196,6 +207,7 @@ struct GroupExtents {
 ///    has no later key of the group. Its record may have a lower end, so that most appends need not
 ///    update the record.
 /// 3. The records of all other extents are exact, once the [`Edit`]s are written.
+/// 4. No record claims only commands for an extent with a configuration change, even if it is open.
 #[derive(Default)]
 pub(crate) struct SegmentMap {
     logs: GroupMap<GroupExtents>,
@@ -310,13 +322,16 @@ impl SegmentMap {
             (Some(previous), Some(drift)) => {
                 log.drift = drift;
                 let stays_open = previous.is_open && new.is_open;
+                let gets_first_change = previous.has_only_commands && !new.has_only_commands;
                 previous.is_open = new.is_open;
+                previous.has_only_commands &= new.has_only_commands;
                 previous.end = new.end;
                 previous.bytes += new.bytes;
                 self.live.add(group, new.segment, new.bytes);
 
                 // Most appends end here: a restart can derive the extent from its old record.
-                if stays_open && previous.is_estimated_well_by(log.recorded_entry_bytes) {
+                let has_same_size = previous.is_estimated_well_by(log.recorded_entry_bytes);
+                if stays_open && has_same_size && !gets_first_change {
                     return;
                 }
                 *previous
@@ -416,6 +431,7 @@ impl SegmentMap {
             run = Extent {
                 first: run.first,
                 bytes: run.bytes + next.bytes,
+                has_only_commands: run.has_only_commands && next.has_only_commands,
                 ..next
             };
         }
@@ -446,9 +462,9 @@ impl SegmentMap {
                 .parts(0, indexes.clone())
                 .map(|extent| (0, extent))
                 .collect(),
-            Span::Segments(segments) => self
+            Span::Segments(_) => self
                 .all()
-                .filter(|(group, extent)| *group != 0 && segments.contains(&extent.segment))
+                .filter(|(group, extent)| span.overlaps(*group, extent))
                 .collect(),
         };
 
@@ -492,6 +508,7 @@ mod tests {
             segment,
             bytes: (end - first) * entry_bytes,
             is_open: true,
+            has_only_commands: true,
         }
     }
 

@@ -41,7 +41,11 @@ impl fmt::Display for EntrySst {
     }
 }
 
-/// Returns the SST files of the segments with their live bytes.
+/// Returns the SST files of the segments with their live bytes, at their
+/// [plain sizes](crate::db::rocks::plain_sizes).
+///
+/// If the store compresses no blocks, the files have their real sizes instead. A copy would keep
+/// the plain size of the live entries, and could take more space than a compressed file frees.
 pub(crate) fn entry_ssts(db: &Own) -> Result<Vec<EntrySst>> {
     let parts = &db.parts;
     let measure = |file: LiveFile| {
@@ -49,6 +53,9 @@ pub(crate) fn entry_ssts(db: &Own) -> Result<Vec<EntrySst>> {
         let usage = Usage::of(file.size as u64, db.segments.map.lock().live_bytes(&span));
         Some(EntrySst { file, span, usage })
     };
-    let files = parts.space.sst_files()?;
+    let mut files = parts.space.sst_files()?;
+    if !db.compresses_blocks {
+        files = parts.families.live_ssts()?;
+    }
     Ok(files.into_iter().filter_map(measure).collect())
 }

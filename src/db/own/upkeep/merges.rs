@@ -34,7 +34,7 @@ pub(crate) fn merge_runs(db: &Own) -> Result<bool> {
 fn small_sst_runs(db: &Own) -> Result<Vec<Rewrite>> {
     let parts = &db.parts;
 
-    let all_ssts = parts.families.live_ssts()?;
+    let all_ssts = parts.families.plain_ssts()?;
     let mut ssts = all_ssts.clone();
     ssts.retain(|sst| {
         sst.level > 0

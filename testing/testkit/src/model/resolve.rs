@@ -51,12 +51,16 @@ pub(super) fn conf_state(number: u8) -> ConfState {
     conf_state
 }
 
-/// Returns bytes that depend on step and index.
+/// Returns bytes that depend on step and index. Those of every second step shrink by compression.
 fn payload<T: From<Vec<u8>>>(step_number: usize, index: u64, bytes: u16) -> T {
     let seed = index.wrapping_mul(7).wrapping_add(step_number as u64 * 31);
-    let payload: Vec<u8> = (0..u64::from(bytes))
-        .map(|offset| seed.wrapping_add(offset) as u8)
-        .collect();
+    let mut payload = vec![0; bytes.into()];
+    let random_len = match step_number % 2 {
+        0 => payload.len().min(8),
+        _ => payload.len(),
+    };
+    let (random_part, _) = payload.split_at_mut(random_len);
+    fastrand::Rng::with_seed(seed).fill(random_part);
     payload.into()
 }
 
