@@ -43,7 +43,13 @@ pub enum Load {
     /// 1 writer at the leader
     #[value(name = "leader-1")]
     Leader1,
-    /// 256 writers at the leader, with syncs of 2 ms
+    /// 8 writers at the leader, with syncs of 2 ms
+    #[value(name = "leader-8")]
+    Leader8,
+    /// The same with 32 writers
+    #[value(name = "leader-32")]
+    Leader32,
+    /// The same with 256 writers
     #[value(name = "leader-256")]
     Leader256,
     /// 3,000 commands per second at random times at the leader, with syncs of 2 ms
@@ -156,7 +162,9 @@ impl Load {
             }
             Load::Join | Load::Return => Clients::Writers(0),
             Load::Follower1 | Load::Leader1 => Clients::Writers(1),
+            Load::Leader8 => Clients::Writers(8),
             Load::Follower16 => Clients::Writers(16),
+            Load::Leader32 => Clients::Writers(32),
             Load::Follower256 | Load::Leader256 => Clients::Writers(256),
             Load::Follower1024 => Clients::Writers(1024),
             Load::Arrivals => Clients::Arrivals { per_second: 3000.0 },
@@ -167,7 +175,12 @@ impl Load {
     pub fn runs_at_leader(self) -> bool {
         matches!(
             self,
-            Load::Leader1 | Load::Leader256 | Load::Arrivals | Load::BacklogFollower
+            Load::Leader1
+                | Load::Leader8
+                | Load::Leader32
+                | Load::Leader256
+                | Load::Arrivals
+                | Load::BacklogFollower
         )
     }
 
@@ -186,6 +199,8 @@ impl Load {
             | Load::Follower16
             | Load::Follower256
             | Load::Follower1024
+            | Load::Leader8
+            | Load::Leader32
             | Load::Leader256
             | Load::Arrivals => SLOW_SYNC,
             _ => Duration::ZERO,
