@@ -64,9 +64,9 @@ const FEW_ARRIVALS: &str = "arrivals --per-second=500";
 const MANY_ARRIVALS: &str = "arrivals --per-second=4000";
 const RETURNING_CLIENTS: &str = "arrivals --clients=32";
 const SMALL_TEXTS: &str = "paced --text --entry-bytes=512 --live-mib=64 --aged-mib=448 \
-                           --written-mib=832 --mib-per-second=0 --append-kib=512";
+                           --written-mib=704 --mib-per-second=0 --append-kib=512";
 const LARGE_TEXTS: &str = "paced --text --entry-bytes=16384 --live-mib=64 --aged-mib=448 \
-                           --written-mib=832 --mib-per-second=0 --append-kib=512";
+                           --written-mib=704 --mib-per-second=0 --append-kib=512";
 
 const fn scenario(name: &'static str, kind: Kind) -> Scenario {
     Scenario { name, kind }

@@ -39,7 +39,7 @@ pub struct Arrivals {
     #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = value_parser!(u64).range(1..=600_000))]
     duration_ms: u64,
     /// Size of the entries that are appended and compacted before, so that the contenders reuse their files
-    #[arg(long, value_name = "MIB", default_value_t = 136)]
+    #[arg(long, value_name = "MIB", default_value_t = 100)]
     aged_mib: u64,
 }
 

@@ -66,7 +66,7 @@ impl Row {
 /// because the stores do that work later.
 #[rustfmt::skip]
 pub const TABLES: &[(&str, &str, &[Row])] = &[
-    ("appends", "Readies with entries of 256 B, median latency", &[
+    ("appends", "Local disk: Readies with entries of 256 B, median latency", &[
         plotted("1 group, 1 entry", "us", "append_sync_1x256_g1", "p50, us"),
         listed("the same if raft-rocks recycles no WALs", "us", "append_sync_1x256_g1", "p50, us").of(RaftRocksPlain),
         listed("the same without a commit index", "us", "entries_sync_1x256_g1", "p50, us"),
@@ -81,39 +81,49 @@ pub const TABLES: &[(&str, &str, &[Row])] = &[
         listed("the same without a commit index", "us", "entries_sync_1x256_g128", "p50, us").of(RaftRocksBatch),
         listed("128 entries for 1,024 groups with skewed load", "us", "append_skewed_g1024", "p50, us").of(RaftRocksBatch),
     ]),
-    ("paced", "Readies of 128 KiB at 25 MiB/s", &[
+    ("paced", "Local disk: Readies of 128 KiB at 25 MiB/s", &[
         listed("median latency, 1 group", "ms", "steady_paced_g1", "p50, ms"),
         plotted("p99 latency, 1 group", "ms", "steady_paced_g1", "p99, ms"),
         listed("p99.9 latency, 1 group", "ms", "steady_paced_g1", "p99.9, ms"),
         plotted("p99 latency, 64 groups", "ms", "steady_paced_g64", "p99, ms"),
         listed("peak memory, 64 groups", "MiB", "steady_paced_g64", "peak memory, MiB"),
     ]),
-    ("short", "One sliding log of 4 MiB, entries of 256 B", &[
+    ("short", "Local disk: one sliding log of 4 MiB, entries of 256 B", &[
         plotted("restart after a kill", "ms", "steady_short_killed", "first durable append, ms"),
         plotted("peak memory", "MiB", "steady_short_log", "peak memory, MiB"),
         plotted("peak disk use", "MiB", "steady_short_log", "peak disk use, MiB"),
         plotted("bytes written per byte", "", "steady_short_log", "written per byte"),
         listed("bytes read per byte, 1 entry per message", "", "steady_short_killed", "read per byte of single entries"),
     ]),
-    ("long", "1 GiB in 64 sliding logs, entries of 1 KiB", &[
+    ("long", "Local disk: 1 GiB in 64 sliding logs, entries of 1 KiB", &[
         plotted("peak memory", "MiB", "steady_long_log", "peak memory, MiB"),
         plotted("peak disk use", "MiB", "steady_long_log", "peak disk use, MiB"),
         plotted("bytes written per byte", "", "steady_long_log", "written per byte"),
         plotted("CPU time, with background work", "s", "steady_long_log", "CPU time, s"),
     ]),
-    ("interleaved", "1 GiB in 64 interleaved logs, entries of 256 B", &[
+    ("interleaved", "Local disk: 1 GiB in 64 interleaved logs, entries of 256 B", &[
         plotted("restart after a kill", "ms", "steady_long_killed", "first durable append, ms"),
         listed("the same if raft-rocks verifies the entries later", "ms", "steady_long_killed", "first durable append, ms").of(RaftRocksQuick),
         plotted("peak memory of the restart", "MiB", "steady_long_killed", "peak memory, MiB"),
         plotted("catch-up of one group from the disk", "us per entry", "steady_long_killed", "catch-up from the disk, us per entry"),
         plotted("the same from the page cache", "us per entry", "steady_long_killed", "catch-up from the page cache, us per entry"),
         listed("bytes read per byte, 1 entry per message", "", "steady_long_killed", "read per byte of single entries"),
+        plotted("restart of 500 MiB without an applied entry", "ms", "steady_unapplied_killed", "first durable append, ms"),
     ]),
-    ("million", "One log of a million entries of 256 B", &[
+    ("million", "Local disk: one log of a million entries of 256 B", &[
         plotted("restart after a close", "ms", "open_1m_256", "first durable append, ms"),
         listed("the same if raft-rocks verifies the entries later", "ms", "open_1m_256", "first durable append, ms").of(RaftRocksQuick),
         plotted("restart after a kill", "ms", "open_killed_1m_256", "first durable append, ms"),
         plotted("read of 1,000 entries from the page cache", "us", "read_cold_1000x256", "p50, us"),
+    ]),
+    ("local services", "Local disk: clients and text", &[
+        plotted("500 random arrivals per second, median", "ms", "steady_arrivals_500", "p50, ms"),
+        plotted("4,000 of them, median", "ms", "steady_arrivals_4000", "p50, ms"),
+        listed("their p99", "ms", "steady_arrivals_4000", "p99, ms"),
+        plotted("32 clients that return, median", "ms", "steady_clients_32", "p50, ms"),
+        listed("their rate", "per second", "steady_clients_32", "appends per second"),
+        listed("JSON in entries of 512 B", "MiB/s", "steady_text_512", "MiB per second"),
+        listed("JSON in entries of 16 KiB", "MiB/s", "steady_text_16k", "MiB per second"),
     ]),
     ("volume", "Emulated network volume", &[
         plotted("append of 4 KiB to a new store, median", "ms", "volume_young", "p50, ms"),
@@ -124,5 +134,16 @@ pub const TABLES: &[(&str, &str, &[Row])] = &[
         plotted("appends of 256 KiB at 30 MiB/s, p99", "ms", "volume_paced", "p99, ms"),
         listed("their disk requests", "per MiB", "volume_paced", "requests per MiB"),
         plotted("restart of a short log after a kill", "ms", "volume_killed", "first durable append, ms"),
+    ]),
+    ("volume services", "Emulated network volume: clients and text", &[
+        plotted("500 random arrivals per second, median", "ms", "volume_arrivals_500", "p50, ms"),
+        plotted("4,000 of them, median", "ms", "volume_arrivals_4000", "p50, ms"),
+        listed("their p99", "ms", "volume_arrivals_4000", "p99, ms"),
+        plotted("32 clients that return, median", "ms", "volume_clients_32", "p50, ms"),
+        listed("their rate", "per second", "volume_clients_32", "appends per second"),
+        listed("JSON in entries of 512 B", "MiB/s", "volume_text_512", "MiB per second"),
+        listed("JSON in entries of 16 KiB", "MiB/s", "volume_text_16k", "MiB per second"),
+        plotted("bytes written per byte of JSON, 512 B", "", "volume_text_512", "written per byte"),
+        plotted("the same with entries of 16 KiB", "", "volume_text_16k", "written per byte"),
     ]),
 ];
