@@ -25,7 +25,7 @@ pub struct CompareArgs {
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     pub out: PathBuf,
 
-    /// Finish in about a quarter of an hour, with fewer rounds and shorter bursts
+    /// Finish sooner, with fewer rounds and shorter bursts
     #[arg(long)]
     pub quick: bool,
 
