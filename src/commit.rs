@@ -278,6 +278,16 @@ impl GroupCommit {
         self.queue.wait_written(ticket)
     }
 
+    /// Does the same for all writes so far.
+    pub(crate) fn wait_all_written(&self) -> bool {
+        self.queue.wait_all_written()
+    }
+
+    /// Returns the last ticket that is in the WAL, and with it all earlier ones.
+    pub(crate) fn written(&self) -> u64 {
+        self.queue.written()
+    }
+
     /// Delays each later sync until a caller blocks for it. Only tests use this.
     pub(crate) fn hold_syncs(&self) {
         self.queue.hold_syncs();

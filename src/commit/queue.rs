@@ -53,6 +53,8 @@
 //!    That is not an acknowledgement: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
 //!    write by themselves yield to the committer, which writes the queue at most once before it.
+//! 10. No caller waits for a [deferred](Caller::Defers) request that nobody writes: it becomes due
+//!     with any later request that is not deferred, with a wait for capacity, and at the close.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -125,6 +127,9 @@ impl<J: Journal> CommitQueue<J> {
             self.journal.stalled();
             let place = state.waiters.add(size);
             while !self.fits(&state, place) && !state.has_failed() {
+                // Deferred requests may hold the capacity (invariant 10).
+                state.due_ticket = state.last_ticket;
+                self.wake_committer(&state);
                 self.capacity_returned.wait(&mut state);
             }
             state.waiters.remove(place);
@@ -198,7 +203,7 @@ impl<J: Journal> CommitQueue<J> {
     /// failed; the request's `done` gets the error.
     pub(crate) fn wait_written(&self, ticket: u64) -> bool {
         let mut state = self.state.lock();
-        while !state.has_failed() && self.written.load(Ordering::Acquire) < ticket {
+        while !state.has_failed() && self.written() < ticket {
             if state.can_write() {
                 state = self.write_queued(state);
             } else {
@@ -206,6 +211,12 @@ impl<J: Journal> CommitQueue<J> {
             }
         }
         !state.has_failed()
+    }
+
+    /// Does the same for all requests so far.
+    pub(crate) fn wait_all_written(&self) -> bool {
+        let last_ticket = self.state.lock().last_ticket;
+        self.wait_written(last_ticket)
     }
 
     /// Writes a request on the calling thread, syncs it if it needs that, and returns its ticket.
@@ -264,6 +275,12 @@ impl<J: Journal> CommitQueue<J> {
         });
         self.journal.backlog_is(state.backlog);
 
+        // A caller that waits for capacity may need that of this request (invariant 10).
+        if caller == Caller::Defers && state.waiters.is_empty() {
+            return ticket;
+        }
+
+        state.due_ticket = ticket;
         if state.queued.len() == WRITES_AT_ONCE_MIN {
             self.signal_arrival();
         }
@@ -369,7 +386,7 @@ impl<J: Journal> CommitQueue<J> {
     /// It does not write during an inline sync, so that the batch can grow. Once `merge_bytes_max`
     /// bytes are unsynced and a request waits for a sync, that sync has to come first.
     fn may_write(&self, state: &QueueState<J>) -> bool {
-        if !state.can_write() || state.completing == Completing::Inline {
+        if !state.has_due_write() || state.completing == Completing::Inline {
             return false;
         }
         state.unsynced_bytes < self.limits.merge_bytes_max || !state.wants_sync(self.durable())
@@ -436,7 +453,7 @@ impl<J: Journal> CommitQueue<J> {
 
     /// Wakes the committer only if it may have work, because a wake-up costs more than a write.
     fn wake_committer(&self, state: &QueueState<J>) {
-        let has_requests_to_write = state.can_write() && state.completing != Completing::Inline;
+        let has_requests_to_write = state.has_due_write() && state.completing != Completing::Inline;
         if has_requests_to_write || !state.unacknowledged.is_empty() || state.phase != Phase::Open {
             self.committer_wakeup.notify_one();
         }
@@ -494,7 +511,7 @@ impl<J: Journal> CommitQueue<J> {
     fn sync_written<'a>(&'a self, mut state: Locked<'a, J>) -> Locked<'a, J> {
         state.completing = Completing::Syncing;
         state.unsynced_bytes = 0;
-        let covered_ticket = self.written.load(Ordering::Acquire);
+        let covered_ticket = self.written();
         drop(state);
 
         let synced = self.journal.sync();
@@ -616,9 +633,14 @@ impl<J: Journal> CommitQueue<J> {
         self.durable.load(Ordering::Acquire)
     }
 
+    /// Returns the last written ticket; all earlier ones are written too.
+    pub(crate) fn written(&self) -> u64 {
+        self.written.load(Ordering::Acquire)
+    }
+
     /// Returns whether a write has ended that no sync covers.
     pub(crate) fn is_dirty(&self) -> bool {
-        self.written.load(Ordering::Acquire) > self.durable()
+        self.written() > self.durable()
     }
 
     pub(crate) fn backlog(&self) -> Backlog {

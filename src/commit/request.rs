@@ -33,6 +33,9 @@ pub(crate) enum Caller {
     Waits,
     /// It calls `CommitQueue::wait_written`, so no thread has to be woken for the request.
     Writes,
+    /// It queues further requests first. The committer leaves this one alone until it is
+    /// [due](super::state::QueueState::due_ticket), so that they share one write.
+    Defers,
 }
 
 /// A request in the queue, with its ticket and its callback.

@@ -77,6 +77,8 @@ pub(super) struct QueueState<J: Journal> {
     /// The bytes of the queued requests that were written since the committer's last sync began.
     pub unsynced_bytes: usize,
     pub last_ticket: u64,
+    /// The last ticket that the committer has to write. All later requests are deferred.
+    pub due_ticket: u64,
     /// The last ticket whose sync may take place: [`NO_SYNC_HELD`], unless a test holds the syncs.
     pub sync_ticket_max: u64,
 
@@ -97,6 +99,7 @@ impl<J: Journal> QueueState<J> {
             unacknowledged: VecDeque::new(),
             unsynced_bytes: 0,
             last_ticket: 0,
+            due_ticket: 0,
             sync_ticket_max: NO_SYNC_HELD,
             backlog: Backlog::default(),
             waiters: Waiters::default(),
@@ -126,6 +129,16 @@ impl<J: Journal> QueueState<J> {
     /// Returns whether there are requests to write, and the writing role is free.
     pub(super) fn can_write(&self) -> bool {
         !self.queued.is_empty() && self.writing == Writing::Free && !self.has_failed()
+    }
+
+    /// Returns whether the committer has requests to write, and the writing role is free. After the
+    /// close, no request is deferred any longer.
+    pub(super) fn has_due_write(&self) -> bool {
+        let Some(oldest) = self.queued.front() else {
+            return false;
+        };
+        let is_due = oldest.ticket <= self.due_ticket || self.phase == Phase::Closed;
+        is_due && self.can_write()
     }
 
     /// Returns whether a written request needs a sync, and the completing role is free. Ignores the

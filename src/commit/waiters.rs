@@ -52,6 +52,10 @@ impl Waiters {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.places.is_empty()
+    }
+
     /// Adds a waiting request behind all others, and returns its place.
     pub(crate) fn add(&mut self, size: Size) -> Place {
         let place = self.last_place(size);

@@ -4,7 +4,7 @@ use super::ranges::KeyRange;
 
 /// The initial [open end](super::encoder) of a range. Only a key that begins with all these bytes
 /// makes a longer one necessary. Hardly any key does, so the search for such keys is quick.
-pub(super) const SHORTEST_OPEN_END: [u8; 32] = [u8::MAX; 32];
+pub(crate) const SHORTEST_OPEN_END: [u8; 32] = [u8::MAX; 32];
 
 /// The bytes that a memtable adds to a row.
 pub(crate) const MEMTABLE_ROW_OVERHEAD_BYTES: usize = 64;

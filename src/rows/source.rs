@@ -19,10 +19,16 @@ pub(crate) enum FamilyUse {
 
 /// An open database that has rows.
 pub(crate) trait RowSource: Sync {
+    /// Waits until RocksDB has the deferred rows that the readers of this source have to see.
+    fn write_deferred_rows(&self) -> Result<()>;
+
     /// Returns RocksDB's handle, which serves only for reads.
     fn rocks(&self) -> &DB;
 
     fn family_use(&self, family: &str) -> FamilyUse;
+
+    /// Returns whether each key of this family begins with the [prefix](super::prefix) of a group.
+    fn is_shared(&self, family: &str) -> bool;
 
     /// Returns whether a write batch stores the keys of this family as they are.
     fn takes_plain_keys(&self, family: &str) -> bool;
@@ -35,14 +41,16 @@ pub(crate) trait RowSource: Sync {
 }
 
 /// Returns the handle of a column family that the application may read: one of its families, or the
-/// raft family.
+/// raft family. Every read calls this first, so it also waits for the deferred rows.
 ///
 /// # Errors
-/// [`Reason::ColumnFamily`]: the database has no such column family.
+/// [`Reason::ColumnFamily`]: the database has no such column family. [`Reason::Poisoned`]: the write
+/// of the deferred rows has failed.
 pub(super) fn readable_family<'a>(
     db: &'a dyn RowSource,
     family: &str,
 ) -> Result<impl AsColumnFamilyRef + use<'a>> {
+    db.write_deferred_rows()?;
     match db.rocks().cf_handle(family) {
         Some(handle) if db.family_use(family) != FamilyUse::Hidden => Ok(handle),
         _ => Err(Error(Reason::ColumnFamily {

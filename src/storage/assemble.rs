@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::groups::Groups;
+use super::owned_families::sharing_record::load_shared_families;
 use super::{CloseEvent, Group, LastWrite, RaftStore, StoreInner};
 use crate::commit::GroupCommit;
 use crate::config::StoreOptions;
@@ -37,6 +38,7 @@ impl RaftStore {
         };
         snapshots.load(|group, _| is_absent(group))?;
 
+        load_shared_families(&db, &stored_groups)?;
         db.start(&mut snapshots)?;
 
         let db = Arc::new(db);
@@ -62,6 +64,7 @@ impl RaftStore {
             snapshots: Arc::new(snapshots),
             cache_budget: Arc::new(CacheBudget::new(options.entry_cache_capacity())),
             groups,
+            prefix_claims: Mutex::default(),
             options,
         };
         Ok(RaftStore {

@@ -98,6 +98,11 @@ impl<G> Groups<G> {
         open.range(id..).next().map(|(_, group)| read(group))
     }
 
+    /// Returns the number of open groups.
+    pub(super) fn len(&self) -> usize {
+        self.open.lock().len()
+    }
+
     /// Returns the number of handles of all open groups.
     pub(super) fn handles(&self) -> usize {
         // The map's own reference is not a handle.

@@ -49,7 +49,8 @@ pub struct PinnedGroup {
 
 /// # Reads on other threads
 impl RaftMachineStorage {
-    /// Returns a reader of the store's present rows, together with the applied index of this group.
+    /// Returns a reader of the present rows [as this group sees them](Self::reader), together with
+    /// its applied index.
     ///
     /// The reader sees each earlier write of the group, also a submitted one, and no later write.
     /// So if the group writes its rows and its applied index in one batch, the reader has the state
@@ -68,7 +69,9 @@ impl RaftMachineStorage {
             applied.term = state.term(state.applied)?;
             applied.set_conf_state(state.conf_state.as_ref().into());
 
-            let reader = self.store.pinned_reader();
+            let reader = PinnedReader(StoreWithReader::new(self.store.clone(), |store| {
+                store.database().of_group(self.group_id()).pinned()
+            }));
             Ok(PinnedGroup { reader, applied })
         })?
     }
@@ -84,6 +87,11 @@ impl PinnedGroup {
     /// [`stage_snapshot`](RaftMachineStorage::stage_snapshot) needs them for these rows.
     pub fn snapshot_metadata(&self) -> &SnapshotMetadata {
         &self.applied
+    }
+
+    /// Returns the reader without the index.
+    pub fn into_reader(self) -> PinnedReader {
+        self.reader
     }
 }
 

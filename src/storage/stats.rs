@@ -6,6 +6,8 @@ use super::RaftStore;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
+    /// The groups that were [opened](RaftStore::group), and not destroyed since.
+    pub open_groups: usize,
     /// The writes of all groups that are accepted and not acknowledged yet.
     pub queued_writes: usize,
     /// The bytes of the queued writes. Slow your proposals down before they reach
@@ -49,6 +51,7 @@ impl RaftStore {
         let counters = self.inner.db.counters();
 
         Stats {
+            open_groups: self.inner.groups.len(),
             queued_writes: backlog.writes,
             queued_bytes: backlog.bytes,
             writes: commits.writes,

@@ -83,9 +83,9 @@ impl RaftStore {
     /// the group refuse every later write.
     ///
     /// One atomic write deletes log, states, [metadata](crate::RaftMachineStorage::metadata) and
-    /// [creation id](crate::RaftMachineStorage::creation_id). Keys in the application's column
-    /// families remain. The node forgets its vote, so it must not return to its group under the
-    /// same id.
+    /// [creation id](crate::RaftMachineStorage::creation_id), and the group's rows in
+    /// [shared](crate::RaftMachineStorage::claim_prefix) column families. The keys in other families
+    /// remain. The node forgets its vote, so it must not return to its group under the same id.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`]: the outcome is unknown until the store is opened again.

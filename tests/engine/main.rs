@@ -29,6 +29,7 @@ mod compression;
 mod conf_changes;
 mod contract;
 mod defaults;
+mod deferred_writes;
 mod deleted_ranges;
 mod directories;
 #[cfg(all(feature = "metrics", target_os = "linux"))]
@@ -68,6 +69,7 @@ mod scrub;
 mod segments;
 mod shard_kills;
 mod shard_rules;
+mod shared_families;
 mod sizes;
 mod skips;
 mod small_snapshots;

@@ -156,6 +156,10 @@ impl Journal for Arc<Memory> {
 /// The way in which a thread passes a write to the queue.
 #[derive(Clone, Copy)]
 enum Way {
+    /// Leaves the write in the queue, for a later one or for the close.
+    Defer,
+    /// Defers the write, and then writes the whole queue.
+    DeferAndWriteAll,
     /// Blocks until the write has its result.
     Commit,
     /// Queues the write with a callback for its result.
@@ -325,6 +329,7 @@ fn play(
         sync: write.sync,
         caller: match write.way {
             Way::SubmitAndWait => Caller::Writes,
+            Way::Defer | Way::DeferAndWriteAll => Caller::Defers,
             _ => Caller::Waits,
         },
     };
@@ -357,7 +362,7 @@ fn play(
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
-        Way::Submit | Way::Unbounded | Way::SubmitAndRelease | Way::SubmitAndWait => {
+        _ => {
             let all = Arc::clone(answers);
             let told = answered.clone();
             let refused = answered;
@@ -371,6 +376,9 @@ fn play(
                     if matches!(write.way, Way::SubmitAndWait) {
                         let written = queue.wait_written(ticket);
                         check_written(memory, answers, ticket, written);
+                    }
+                    if matches!(write.way, Way::DeferAndWriteAll) {
+                        check_written(memory, answers, ticket, queue.wait_all_written());
                     }
                 }
                 Err((refusal, _)) => drop(refused(Err(refusal))),
@@ -443,7 +451,7 @@ fn explore(scripts: Vec<Vec<Write>>) {
     }
 }
 
-use Way::{Commit, Submit, SubmitAndRelease, SubmitAndWait, Unbounded};
+use Way::{Commit, Defer, DeferAndWriteAll, Submit, SubmitAndRelease, SubmitAndWait, Unbounded};
 
 /// Three threads make blocking writes, with and without a sync. The queue never fills.
 #[test]
@@ -489,6 +497,17 @@ fn unsynced_and_synced_writes_keep_the_invariants() {
         ],
         vec![unsynced(SubmitAndWait, 60), unsynced(SubmitAndWait, 60)],
         vec![synced(Commit, 10), synced(SubmitAndWait, 10)],
+    ]);
+}
+
+/// Deferred writes hold capacity for which their own thread and others wait. Some are still
+/// deferred at the close.
+#[test]
+fn deferred_writes_keep_the_invariants() {
+    explore(vec![
+        vec![synced(Defer, 60), unsynced(Defer, 60), synced(Defer, 10)],
+        vec![unsynced(Defer, 10), synced(DeferAndWriteAll, 60)],
+        vec![synced(Commit, 60), synced(Defer, 10)],
     ]);
 }
 

@@ -6,8 +6,9 @@ use super::Db;
 use crate::db::records::raw::learn_put_tag;
 use crate::error::{Error, Result};
 use crate::format::write_batch::BatchEncoder;
-use crate::rows::changes::ApplicationChange;
+use crate::rows::changes::{ApplicationChange, RowChange};
 use crate::rows::owners::FamilyOwners;
+use crate::rows::prefix::Prefix;
 use crate::rows::source::{FamilyUse, RowSource};
 
 impl Db {
@@ -32,9 +33,24 @@ impl Db {
         self.owners.check(writer, changes)?;
         self.row_encoder.encode(self, encoder, changes)
     }
+
+    /// Adds the deletion of a group's rows in all shared families to `encoder`.
+    pub(crate) fn delete_shared_rows(&self, encoder: &mut BatchEncoder, group: u64) -> Result<()> {
+        let mut changes = Vec::new();
+        for family in self.owners.shared_families() {
+            let change = RowChange::DeleteRange(Prefix::of(group).all_keys());
+            changes.push(ApplicationChange { family, change });
+        }
+        self.row_encoder.encode(self, encoder, &changes)
+    }
 }
 
 impl RowSource for Db {
+    /// Only the readers of a group see its deferred rows.
+    fn write_deferred_rows(&self) -> Result<()> {
+        Ok(())
+    }
+
     fn rocks(&self) -> &DB {
         Db::rocks(self)
     }
@@ -50,6 +66,10 @@ impl RowSource for Db {
         } else {
             FamilyUse::RowsWithUnknownOptions
         }
+    }
+
+    fn is_shared(&self, family: &str) -> bool {
+        self.owners.is_shared(family)
     }
 
     fn takes_plain_keys(&self, family: &str) -> bool {

@@ -131,6 +131,11 @@ impl Db {
         self.parts().families.family_bytes(family)
     }
 
+    /// Estimates the bytes that the keys from `start` to `end` take in a family's SST files.
+    pub(crate) fn range_bytes(&self, family: &str, start: &[u8], end: &[u8]) -> u64 {
+        self.parts().families.range_bytes(family, start, end)
+    }
+
     /// Returns RocksDB's estimate of the number of rows in a family.
     pub(crate) fn row_count(&self, family: &str) -> u64 {
         self.parts().families.row_count(family)

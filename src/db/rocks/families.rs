@@ -223,6 +223,16 @@ impl Families {
         sst_bytes.unwrap_or(0) + self.blob_bytes(family)
     }
 
+    /// Estimates the bytes that the keys from `start` to `end` take in a family's SST files.
+    pub(crate) fn range_bytes(&self, family: &str, start: &[u8], end: &[u8]) -> u64 {
+        let Some(handle) = self.rocks.cf_handle(family) else {
+            return 0;
+        };
+        let ranges = [rocksdb::Range::new(start, end)];
+        let sizes = self.rocks.get_approximate_sizes_cf(&handle, &ranges);
+        sizes.iter().sum()
+    }
+
     /// Returns the size of a family's current blob files.
     pub(crate) fn blob_bytes(&self, family: &str) -> u64 {
         self.blob_property(family, LIVE_BLOB_FILES_SIZE)

@@ -142,14 +142,15 @@ impl<'a> WriteEncoder<'a> {
         Ok(effect)
     }
 
-    /// Adds the deletion of all records of a group.
+    /// Adds the deletion of all records of a group, and of its rows in the shared families.
     pub(crate) fn add_destruction(&mut self, group: u64) -> Result<()> {
         self.is_empty = false;
 
         // The snapshot files of the group are deleted afterwards, so the write must be durable.
         self.sync = SyncNeed::Force;
         let changes = self.buffer.begin_part(DESTROY_BYTES);
-        self.db.delete_group(changes, group)
+        self.db.delete_group(changes, group)?;
+        self.db.delete_shared_rows(changes, group)
     }
 
     /// Returns the changes of all parts, and leaves the buffer empty.

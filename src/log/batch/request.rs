@@ -22,6 +22,8 @@ pub(crate) struct Write<'a> {
     pub must_sync: bool,
     /// Whether the write skips the checks of queue capacity and disk space.
     pub is_unchecked: bool,
+    /// Whether a write that does not block may wait in the queue for later ones.
+    pub is_deferred: bool,
     /// Whether the caller has exempted the write from the limits of its own writes.
     pub is_marked_replicated: bool,
     /// The first run of consecutive entries. Any further runs are in [`RareParts::runs`].
@@ -194,6 +196,7 @@ impl<'a> Write<'a> {
             is_from_raft_ready: self.is_from_raft_ready,
             must_sync: self.must_sync,
             is_unchecked: self.is_unchecked,
+            is_deferred: self.is_deferred,
             is_marked_replicated: self.is_marked_replicated,
             entries: owned(self.entries),
             hard_state: self.hard_state,

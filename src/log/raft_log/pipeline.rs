@@ -28,6 +28,8 @@ pub(crate) enum Completion<F = fn(Result<()>)> {
     Blocking,
     /// Returns at once. The callback gets the result, after the callbacks of all earlier writes.
     Callback(F),
+    /// Like `Callback`, but the write waits in the queue for later ones.
+    Deferred(F),
     /// Returns when the write is acknowledged.
     Acknowledged,
     /// Returns when the write and all earlier ones are in the WAL, though not necessarily synced.
@@ -40,6 +42,7 @@ impl<F> Completion<F> {
     fn caller(&self, parts: &[Part<'_>]) -> Caller {
         match self {
             Completion::Blocking | Completion::Callback(_) => Caller::Waits,
+            Completion::Deferred(_) => Caller::Defers,
             // Leave a synced write to the committer, which gathers concurrent writes for a sync.
             Completion::Acknowledged if parts.iter().any(Part::expects_sync) => Caller::Waits,
             Completion::Acknowledged | Completion::InWal => Caller::Writes,
@@ -88,7 +91,7 @@ impl<'a> Pipeline<'a> {
 
         let ends_in_wal = match completion {
             Completion::Blocking => return write.commit(reserved, encoded),
-            Completion::Callback(on_durable) => {
+            Completion::Callback(on_durable) | Completion::Deferred(on_durable) => {
                 return write.submit(reserved, encoded, on_durable).map(drop);
             }
             Completion::Acknowledged => false,
@@ -175,13 +178,18 @@ impl RaftLog {
         self.run(write, <Completion>::Blocking)
     }
 
-    /// Writes with [`Completion::Callback`].
+    /// Writes with [`Completion::Callback`], or with [`Completion::Deferred`] if `write` allows it.
     pub(crate) fn submit(
         &self,
         write: Write<'_>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        self.run(write, Completion::Callback(on_durable))
+        let completion = if write.is_deferred {
+            Completion::Deferred(on_durable)
+        } else {
+            Completion::Callback(on_durable)
+        };
+        self.run(write, completion)
     }
 
     /// Writes with [`Completion::Acknowledged`].
@@ -189,9 +197,21 @@ impl RaftLog {
         self.run(write, <Completion>::Acknowledged)
     }
 
-    /// Writes with [`Completion::InWal`].
+    /// Writes with [`Completion::InWal`], or with [`Completion::Deferred`] if `write` allows it.
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
-        self.run(write, <Completion>::InWal)
+        if !write.is_deferred {
+            return self.run(write, <Completion>::InWal);
+        }
+
+        let rare_parts = write.rare_parts.as_deref();
+        let has_rows = rare_parts.is_some_and(|parts| !parts.application.is_empty());
+
+        // A failure poisons the store, which reports it to all later calls.
+        self.run(write, <Completion>::Deferred(drop))?;
+        if has_rows {
+            self.note_deferred_rows();
+        }
+        Ok(())
     }
 
     #[inline(always)]

@@ -66,7 +66,8 @@ impl OwnedFamilies {
     /// it. So import the stored snapshot before `start_node`, and not afterwards.
     ///
     /// If the disk has little space compared with the group's stored snapshot, the call first frees
-    /// that of the old rows. A [pinned reader](crate::RaftStore::pinned_reader) prevents that.
+    /// that of the old rows, unless the families are shared. A
+    /// [pinned reader](crate::RaftStore::pinned_reader) prevents that.
     ///
     /// # Errors
     /// As [`check_import`](Self::check_import) and [`write`](Self::write). The rows stay unchanged
@@ -87,7 +88,9 @@ impl OwnedFamilies {
         let mut first_write = self.storage.batch();
         first_write.rare_parts().declarations = vec![Declaration::ImportBegins(snapshot_index)];
         self.delete_all_rows(first_write)?;
-        self.free_deleted_rows()?;
+        if !self.is_shared() {
+            self.free_deleted_rows()?;
+        }
 
         for family in families {
             self.import_family(family, &mut decoder)?;

@@ -3,6 +3,8 @@
 //! Both steps are safe only because the family has no other writer: the replacement of a range by
 //! the keys that it has now, and the record of that range as empty.
 
+use rocksdb::Direction;
+
 use crate::rows::changes::{ApplicationChange, RowChange};
 use crate::rows::empty_ranges::EmptyRanges;
 use crate::rows::ranges::KeyRange;
@@ -122,7 +124,8 @@ fn keys_of_short_range(
 ) -> Option<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     let mut bytes = 0;
-    for row in reader.scan(family, range.clone()).ok()? {
+    let rows = reader.scan_stored(family, range.clone(), Direction::Forward);
+    for row in rows.ok()? {
         let (key, value) = row.ok()?;
         bytes += key.len() + value.len();
         keys.push(key.into_vec());
