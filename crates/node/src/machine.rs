@@ -269,7 +269,7 @@ pub(super) fn end_batch(machine: &mut impl StateMachine, context: &Context<'_>) 
     into_node_result(result, "end the batch", context.index())
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     match panic.downcast_ref::<String>() {
         Some(text) => text,
         None => panic.downcast_ref::<&str>().unwrap_or(&"no message"),

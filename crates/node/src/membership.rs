@@ -5,6 +5,7 @@
 //! leader hands over to another voter before it is stopped or removed.
 //!
 //! - [`identity`] binds a store to one node and one cluster, and refuses the messages of others.
+//! - [`destroyed`] keeps a replica from returning to a store that has deleted its votes.
 //! - [`changes`] checks a configuration change before the leader proposes it.
 //! - [`roll_call`] holds a change of the voters until a majority of the future ones has answered.
 //! - [`data`] replicates the application's data about the members, such as their addresses.
@@ -14,6 +15,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod data;
+pub(crate) mod destroyed;
 pub(crate) mod election;
 mod failover;
 pub(crate) mod handover;
@@ -41,7 +43,8 @@ use crate::replication::followers::Followers;
 
 /// The part that a node has in its group, and the changes of that group which it is making.
 ///
-/// Invariant: `identity` and `data` are as the store has them, except during a write.
+/// Invariant: `identity` and `data` are as the store has them, except during a write and after its
+/// failure, which stops the node.
 pub(crate) struct Membership {
     pub identity: Identity,
     pub data: MembershipRecord,
@@ -185,12 +188,15 @@ impl Membership {
         self.election.first_catch_up == FirstCatchUp::Unwritten
     }
 
-    /// Writes the batch of a Ready, atomically with the records that depend on it. `snapshot` is
-    /// that of the Ready.
-    pub(crate) fn write_with(&mut self, mut batch: Batch, snapshot: &Snapshot) -> Result<()> {
-        let value = self.data.take_received_with(snapshot);
-        if let Some(value) = &value {
-            batch = value.add_to(batch);
+    /// Adds the records that depend on a Ready to its batch, which the caller has to write.
+    /// `snapshot` is that of the Ready.
+    pub(crate) fn add_records<'a>(
+        &mut self,
+        mut batch: Batch<'a>,
+        snapshot: &Snapshot,
+    ) -> Batch<'a> {
+        if let Some(value) = self.data.take_received_with(snapshot) {
+            batch = self.data.replace_in(batch, value);
         }
 
         // A joined node may vote once it has caught up. Store that with the entries that prove it.
@@ -199,21 +205,18 @@ impl Membership {
             self.identity.is_joining = false;
             batch = self.identity.add_to(batch);
         }
-
-        batch.write()?;
-        self.data.note_stored(value);
-        Ok(())
+        batch
     }
 
-    /// Applies a committed configuration change to raft-rs and to the node's own records, and syncs
-    /// its commit together with its membership data. Ends the request if the change is complete. A
-    /// node that has lost its vote steps down.
+    /// Applies a committed configuration change to raft-rs and to the node's own records. The write
+    /// of its Ready has made the commit durable. Ends the request if the change is complete. A node
+    /// that has lost its vote steps down.
     ///
     /// Returns the new configuration, or `None` if the change is skipped.
     ///
     /// The store's [`apply_conf_change`](raft_rocks::apply_conf_change) cannot serve, because it
-    /// syncs the commit without the membership data, and fails at an undecodable change, which
-    /// would stop every node again after each restart.
+    /// blocks for a sync, and fails at an undecodable change, which would stop every node again
+    /// after each restart.
     pub(crate) fn apply_change<T>(
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
@@ -235,16 +238,12 @@ impl Membership {
         members.voters.sort_unstable();
         members.learners.sort_unstable();
 
-        // Sync the commit. Otherwise the node could restart with the former members, whose majority
-        // may be gone.
+        // A node that loses this write also loses the later applied index, and repeats the change.
         let raft = &mut raw.raft;
-        let mut batch = raft.store().batch().set_commit(entry.index).must_sync();
-        let membership_data = self.data.newer_value_of(&change, entry.index);
-        if let Some(value) = &membership_data {
-            batch = value.add_to(batch);
+        if let Some(value) = self.data.newer_value_of(&change, entry.index) {
+            let batch = self.data.replace_in(raft.store().batch(), value);
+            batch.write_unsynced()?;
         }
-        batch.write()?;
-        self.data.note_stored(membership_data);
         log::debug!("node {} has the members {members:?}", raft.id);
 
         // The request ends when the group is not, or no longer, in a joint configuration.

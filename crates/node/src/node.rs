@@ -22,7 +22,9 @@ use crate::machine::StateMachine;
 use crate::machine::comparison::Comparison;
 use crate::membership::data::MembershipData;
 use crate::membership::{Membership, handover};
+use crate::mode::Mode;
 use crate::ready::backlog::{Backlog, Pause};
+use crate::ready::outgoing::HeldMessages;
 use crate::ready::writes::PendingWrites;
 use crate::replication::disputes::Disputes;
 use crate::replication::followers::Followers;
@@ -41,7 +43,8 @@ use crate::{Error, ErrorKind, FollowerStatus, NodeConfig, RowMachine};
 /// clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
 /// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which acts
 /// on them. The [crate's example](crate#example) shows these calls. With a
-/// [waker](Self::set_waker), the node keeps working while its disk syncs commands.
+/// [waker](Self::set_waker), the node keeps working while its disk syncs. For many groups on one
+/// store, use a [`Host`](crate::Host).
 ///
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join),
 /// [`adopt`](Self::adopt) or [`force_new_cluster`](Self::force_new_cluster). Each later one is
@@ -93,6 +96,7 @@ pub struct DurableNode<M: StateMachine> {
     // The way of an entry from the disk to the machine.
     pub(crate) space: NodeSpace,
     pub(crate) writes: PendingWrites,
+    pub(crate) held_messages: HeldMessages,
     pub(crate) backlog: Backlog,
     pub(crate) state: AppliedState<M>,
 
@@ -108,8 +112,7 @@ impl<M: StateMachine> DurableNode<M> {
         let _ = self.guarded(|node| {
             node.requests.tick(node.raw.raft.raft_log.persisted);
             node.proposer.tick(&node.raw.raft);
-            node.state
-                .tick(node.followers.needed_indexes(&node.raw.raft));
+            node.state.tick(&node.raw.raft, &node.followers);
             node.space.tick(&node.raw.raft);
             node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);
@@ -119,9 +122,12 @@ impl<M: StateMachine> DurableNode<M> {
             node.comparison
                 .tick(&node.raw.raft, &node.state.applier.digests);
 
-            let readiness = node.backlog.readiness(&node.raw.raft, node.state.index());
-            node.membership
-                .tick(&mut node.raw, &mut node.followers, readiness);
+            // A node that holds its messages back must not take the silence for that of the others.
+            if !node.writes.has_binding() {
+                let readiness = node.backlog.readiness(&node.raw.raft, node.state.index());
+                node.membership
+                    .tick(&mut node.raw, &mut node.followers, readiness);
+            }
             Ok(())
         });
     }
@@ -294,6 +300,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// that reads, heartbeats and the replication of further commands need not wait for the disk. A
     /// further call replaces the waker.
     ///
+    /// It also returns before a term, a vote or a configuration change is durable, so that the nodes
+    /// of a store share these syncs. The node sends and applies nothing until then.
+    ///
     /// A thread of the store calls `waker` when writes have ended or failed. Call `handle_readies`
     /// after each wake, and as always after each tick, so that a lost wake costs at most a tick.
     /// Like any waker, this one must not block: use `try_send` on a bounded channel.
@@ -302,8 +311,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// times as long as those of a majority.
     ///
     /// `handle_readies` still waits for the disk:
-    /// - for terms, votes, snapshots and configuration changes, and once per compaction and per
-    ///   memtable;
+    /// - for snapshots, and once per memtable;
     /// - if the unsynced commands exceed half of
     ///   [`write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes);
     /// - if a sync has taken an election timeout, so that a leader with a hanging disk is replaced.
@@ -410,11 +418,22 @@ impl<M: StateMachine> DurableNode<M> {
     /// As `handle_readies`.
     pub fn handle_readies_until(
         &mut self,
+        send: impl FnMut(Envelope),
+        should_pause: impl FnMut() -> bool,
+    ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
+        self.handle_readies_as(Mode::Lone, send, should_pause)
+    }
+
+    /// Does the work of `handle_readies_until`. A host must publish the outcomes only after it has
+    /// written what the node has deferred.
+    pub(crate) fn handle_readies_as(
+        &mut self,
+        mode: Mode,
         mut send: impl FnMut(Envelope),
         mut should_pause: impl FnMut() -> bool,
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
         let result = self.guarded(|node| {
-            node.handle_pending_work(&mut send, &mut Pause::new(&mut should_pause))
+            node.handle_pending_work(mode, &mut send, &mut Pause::new(&mut should_pause))
                 .map_err(fuse::into_fatal)
         });
 
@@ -520,7 +539,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
     }
 
-    /// Returns the storage, for reads and backups. Only the node may change its log and states.
+    /// Returns the storage, for [reads](RaftMachineStorage::reader) and backups. Only the node may change its log and states.
     /// The store refuses other writes to the families of a [`RowMachine`] until the node is
     /// dropped.
     pub fn storage(&self) -> &RaftMachineStorage {

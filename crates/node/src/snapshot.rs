@@ -7,6 +7,8 @@
 //! - [`streams`] connects a machine to the snapshot that it writes or restores.
 //! - [`job`] writes a frozen state on another thread.
 //! - [`demand`] notes who needs a new snapshot.
+//! - [`permit`] limits the snapshots that the nodes of a host have in progress.
+//! - [`unused`] decides when a snapshot of rows has served its purpose.
 //! - [`sender`] and [`receiver`] are the leader's and the follower's side of a transfer.
 //!
 //! # Transfer
@@ -28,10 +30,12 @@
 pub(crate) mod backup;
 pub(crate) mod demand;
 pub(crate) mod job;
+pub(crate) mod permit;
 pub(crate) mod producer;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 pub(crate) mod streams;
+pub(crate) mod unused;
 
 /// The election timeouts of silence after which a node gives up a transfer, and a leader the
 /// entries that a follower needs. A silent node may only be creating a snapshot, or restarting.

@@ -434,6 +434,27 @@ impl<T> Requests<T> {
         }
     }
 
+    /// Ends all requests of a node that stops. The results that the caller has not taken yet become
+    /// unknown, because their batch may have failed.
+    pub(crate) fn abandon(&mut self) -> Vec<(RequestId, Outcome<T>)> {
+        let mut unknown = Vec::new();
+        unknown.extend(self.ended.drain(..).map(|(id, _)| id));
+        unknown.extend(self.proposals.drain(..).filter_map(|proposal| proposal.id));
+
+        let changes = self
+            .held_change
+            .take()
+            .into_iter()
+            .chain(self.change.take());
+        let others = changes.chain(self.handovers.drain(..));
+        unknown.extend(others.map(|request| request.id));
+
+        let reads = self.reads.drain(..);
+        let dropped = reads.map(|read| (read.request.id, Outcome::Dropped));
+        let unknown = unknown.into_iter().map(|id| (id, Outcome::Unknown));
+        unknown.chain(dropped).collect()
+    }
+
     /// Ends the confirmed reads whose index is at most `applied`, and returns all new outcomes.
     pub(crate) fn take_ended(&mut self, applied: u64) -> Vec<(RequestId, Outcome<T>)> {
         while let Some(read) = self.reads.front()

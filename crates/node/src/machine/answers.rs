@@ -15,7 +15,7 @@ use crate::machine::{StateMachine, UNANSWERED_ID, Unanswered, needs_has_data, ne
 
 /// Makes the [`check`] for the start of a node.
 pub(crate) fn check_start(storage: &RaftMachineStorage, machine: &impl StateMachine) -> Result<()> {
-    let reader = storage.store().database();
+    let reader = storage.reader();
     let context = Context::new(storage, &reader, WriteMode::Refused, 0);
     check(machine, &context)
 }

@@ -1,4 +1,5 @@
-//! The checks of a start whose `RowMachine` has other families than at its previous start.
+//! The claim of a `RowMachine`'s rows, and the checks of a start whose machine has other families
+//! than at its previous start.
 //!
 //! A running node holds its families through [`OwnedFamilies`]. A stopped node holds them through
 //! its stored [`Identity`], until its group is destroyed. The checks run while the starting node
@@ -7,7 +8,57 @@
 use raft_rocks::{OwnedFamilies, RaftMachineStorage};
 
 use crate::error::{Error, Result};
+use crate::machine::StateMachine;
 use crate::membership::identity::{IDENTITY_RECORD, Identity};
+use crate::mode::Mode;
+
+/// The part of its families that a `RowMachine` owns. A group keeps that of its first start.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum RowLayout {
+    WholeFamilies,
+    /// The keys with the prefix of its group.
+    Prefix,
+}
+
+impl RowLayout {
+    pub(crate) fn of_first_start(mode: Mode) -> Self {
+        match mode {
+            Mode::Lone => RowLayout::WholeFamilies,
+            Mode::Hosted => RowLayout::Prefix,
+        }
+    }
+
+    /// Returns the layout of a group that has run before. Refuses a machine that would not find its
+    /// rows, and rows that a host could not delete with their group.
+    pub(crate) fn of_later_start(
+        mode: Mode,
+        identity: &Identity,
+        machine: &impl StateMachine,
+    ) -> Result<Self> {
+        let is_row_machine = machine.row_families().is_some();
+        let reason = match (identity.has_prefix(), is_row_machine) {
+            (true, true) => return Ok(RowLayout::Prefix),
+            (true, false) => "the group has the rows of a host's RowMachine; start it with one",
+            (false, true) if mode == Mode::Hosted => {
+                "the group has not begun as a RowMachine of a host, so its keys have no prefix; run \
+                 it as a DurableNode, and let a host on another store join it"
+            }
+            (false, _) => return Ok(RowLayout::WholeFamilies),
+        };
+        Err(Error::invalid("machine", reason))
+    }
+
+    pub(crate) fn claim(
+        self,
+        storage: &RaftMachineStorage,
+        names: &[&str],
+    ) -> Result<OwnedFamilies> {
+        Ok(match self {
+            RowLayout::WholeFamilies => storage.claim_families(names)?,
+            RowLayout::Prefix => storage.claim_prefix(names)?,
+        })
+    }
+}
 
 /// Notes the families in `identity`. Refuses to leave out a former family that still has rows, or
 /// to add one of another group, because a restore would then lose rows.
@@ -16,10 +67,10 @@ pub(crate) fn record_families(
     families: &OwnedFamilies,
     identity: &mut Identity,
 ) -> Result<()> {
-    check_covers(storage, families, &identity.row_families)?;
+    check_covers(storage, families, identity)?;
     check_stopped_owners(storage, families, identity)?;
 
-    identity.row_families = families.names().to_vec();
+    identity.set_families(families);
     Ok(())
 }
 
@@ -61,8 +112,10 @@ fn check_stopped_owners(
     identity: &Identity,
 ) -> Result<()> {
     // An ordinary restart must not depend on the records of other groups, which may be corrupt.
+    // A shared family has no sole owner: the store shares only a family without rows, and then
+    // refuses that owner's start.
     let added = added_families(families, identity);
-    if added.is_empty() {
+    if added.is_empty() || families.is_shared() {
         return Ok(());
     }
 
@@ -90,17 +143,17 @@ fn added_families<'a>(families: &'a OwnedFamilies, identity: &Identity) -> Vec<&
     families.names().iter().filter(is_added).collect()
 }
 
-/// Fails if the machine has given up a column family that still has rows. `former` lists the
-/// families that it owned at its last start.
+/// Fails if the machine has given up a column family that still has rows. `identity` is that of
+/// its last start.
 ///
 /// The snapshots of this node would lack those rows, and so would each member that restores
 /// such a snapshot.
 fn check_covers(
     storage: &RaftMachineStorage,
     families: &OwnedFamilies,
-    former: &[String],
+    identity: &Identity,
 ) -> Result<()> {
-    for name in former {
+    for name in identity.families() {
         if !families.names().contains(name) && has_rows(storage, name)? {
             let reason = format!(
                 "it no longer names the column family {name:?}, which has rows; run the version \
@@ -113,7 +166,7 @@ fn check_covers(
 }
 
 pub(crate) fn has_rows(storage: &RaftMachineStorage, family: &str) -> Result<bool> {
-    let database = storage.store().database();
-    let first_row = database.scan(family, ..)?.next().transpose()?;
+    let reader = storage.reader();
+    let first_row = reader.scan(family, ..)?.next().transpose()?;
     Ok(first_row.is_some())
 }

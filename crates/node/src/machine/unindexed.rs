@@ -44,7 +44,7 @@ pub(crate) fn enable_check(
 }
 
 fn has_data(storage: &RaftMachineStorage, machine: &impl StateMachine) -> Result<bool> {
-    let reader = storage.store().database();
+    let reader = storage.reader();
     let context = Context::new(storage, &reader, WriteMode::Refused, 0);
     machine::has_data(machine, &context)
 }

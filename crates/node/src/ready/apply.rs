@@ -14,11 +14,13 @@ use crate::machine::StateMachine;
 use crate::machine::applier::is_conf_change;
 use crate::membership::Membership;
 use crate::membership::handover::Departure;
+use crate::mode::Mode;
 use crate::replication::followers::Followers;
 use crate::state::AppliedState;
 
 /// The committed entries, the applied state, and the parts of a node that have to follow it.
 pub(super) struct Application<'a, M: StateMachine> {
+    pub mode: Mode,
     pub backlog: &'a mut Backlog,
     pub state: &'a mut AppliedState<M>,
     pub requests: &'a mut Requests<M::Output>,
@@ -87,7 +89,7 @@ impl<M: StateMachine> Application<'_, M> {
     /// Passes a run of commands, or one configuration change, to the machine, and ends their
     /// requests. Stops early if the pause begins.
     fn apply_run(&mut self, run: &[Entry], pause: &mut Pause) -> Result<()> {
-        let applied = self.state.apply(run, |entry, output| {
+        let applied = self.state.apply(run, self.mode, |entry, output| {
             if self.proposer.has_sent(entry) {
                 self.proposer.end_command(entry, output);
             } else {

@@ -50,9 +50,9 @@ impl SnapshotDemand {
             .take_if(|index| *index <= snapshot_index);
     }
 
-    /// Returns whether anyone wants a snapshot. Forgets the need of a follower even if no snapshot
-    /// follows, because raft-rs repeats its request for as long as the follower needs one.
-    pub(crate) fn take(&mut self) -> bool {
-        self.is_needed_by_follower.swap(false, Ordering::Relaxed) || self.is_requested()
+    /// Returns whether a follower needs a snapshot. Forgets that even if no snapshot follows,
+    /// because raft-rs repeats its request for as long as the follower needs one.
+    pub(crate) fn take_need_of_follower(&mut self) -> bool {
+        self.is_needed_by_follower.swap(false, Ordering::Relaxed)
     }
 }

@@ -11,6 +11,7 @@ use raft_rocks::{BulkWrite, RaftMachineStorage};
 use super::backup::{Backup, Holds, has_usable_snapshot};
 use super::demand::SnapshotDemand;
 use super::job::SnapshotJob;
+use super::permit::SnapshotPermit;
 use super::streams::{Attempt, NewSnapshot};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::StateMachine;
@@ -32,6 +33,7 @@ pub(crate) struct Producer {
     /// The back-off after a snapshot of this node that did not fit on the disk.
     backoff: SnapshotBackoff,
     transfers: Transfers,
+    pub permit: SnapshotPermit,
 }
 
 /// The effect that a job has after its snapshot is stored.
@@ -41,6 +43,14 @@ pub(crate) enum EndedJob {
     Unseen,
     /// The compaction that has waited for the snapshot is due.
     Seen,
+}
+
+/// The reason for a snapshot, apart from a compaction.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum WantedBy {
+    Follower,
+    /// The application has requested it, or has begun a backup.
+    Application,
 }
 
 /// The effect of a leader's transfers on its next snapshot.
@@ -63,6 +73,7 @@ impl Producer {
             ended_job: None,
             backoff: SnapshotBackoff::default(),
             transfers: Transfers::default(),
+            permit: SnapshotPermit::default(),
         }
     }
 
@@ -70,6 +81,9 @@ impl Producer {
     pub(crate) fn tick(&mut self, election_ticks: usize) {
         self.transfers.lacks_space = false;
         self.backoff.tick(self.storage.store(), election_ticks);
+        if self.job.is_none() {
+            self.permit.tick();
+        }
 
         if self.backoff.is_waiting() && self.backup_awaits_snapshot() {
             self.holds.give_up();
@@ -102,10 +116,20 @@ impl Producer {
         self.demand.set_needed_by_follower(true);
     }
 
-    /// Returns whether a follower, a backup or the application wants a snapshot, and forgets the
-    /// need of a follower.
-    pub(crate) fn take_demand(&mut self) -> bool {
-        self.demand.take() || self.backup_awaits_snapshot()
+    /// Returns who wants a snapshot, and forgets the need of a follower.
+    pub(crate) fn take_demand(&mut self) -> Option<WantedBy> {
+        if self.demand.take_need_of_follower() {
+            Some(WantedBy::Follower)
+        } else if self.demand.is_requested() || self.backup_awaits_snapshot() {
+            Some(WantedBy::Application)
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether the application waits for a snapshot, or has a backup that needs one.
+    pub(crate) fn is_wanted_by_application(&self) -> bool {
+        self.demand.is_requested() || self.holds.exist()
     }
 
     pub(crate) fn begin_backup(&mut self, is_external: bool) -> Backup {
@@ -281,7 +305,7 @@ impl Producer {
         &self,
         applier: &mut Applier<impl StateMachine>,
     ) -> Result<()> {
-        if self.demand.is_requested() || self.holds.exist() {
+        if self.is_wanted_by_application() {
             return Ok(());
         }
         if applier.is_external() {

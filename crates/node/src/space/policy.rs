@@ -62,7 +62,7 @@ impl Growth {
 
 /// The sizes of the applied entries, and the needs of the followers.
 pub(crate) struct CompactionPolicy {
-    retention: LogRetention,
+    pub retention: LogRetention,
     /// The entries that the followers needed at the last tick.
     needed: NeededIndexes,
     growth: Growth,

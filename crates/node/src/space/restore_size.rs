@@ -83,7 +83,13 @@ impl RestoreSizeWatch {
 
         let store = storage.store();
         let space = store.recent_space();
-        let state_bytes = peak_restore_bytes(applier, rows, space.application_bytes);
+        let own_bytes = rows.equal_share(store);
+        let state_bytes = peak_restore_bytes(applier, rows, own_bytes);
+
+        // The rows of other groups stay on the disk. A `RowMachine` measures its own.
+        let own_bytes = own_bytes.max(rows.bytes);
+        let others_bytes = space.application_bytes.saturating_sub(own_bytes);
+        let usable_bytes = space.capacity_bytes.saturating_sub(others_bytes);
 
         // A small state does not fill the memtables, so they count with at most its size.
         let working_bytes = WORKING_MEMTABLES * store.options().memtable_capacity() as u64;
@@ -93,33 +99,33 @@ impl RestoreSizeWatch {
         // compaction.
         let was_exceeded = self.is_exceeded;
         let allowed_sixteenths = if was_exceeded { 12 } else { 15 };
-        self.is_exceeded = needed_bytes > space.capacity_bytes / 16 * allowed_sixteenths;
+        self.is_exceeded = needed_bytes > usable_bytes / 16 * allowed_sixteenths;
         if self.is_exceeded && !was_exceeded {
             log::warn!(
                 "group {}: the state is becoming too large to restore: that takes about {} MiB, and \
                  a disk like this one has {} MiB for it; enlarge the disks or delete data",
                 storage.group_id(),
                 needed_bytes >> 20,
-                space.capacity_bytes >> 20
+                usable_bytes >> 20
             );
         }
     }
 }
 
 /// Estimates the most disk space that the copies of the state take while a member restores it. That
-/// member may still have old data, of which `application_bytes` are in the store.
+/// member may still have old data, of which `stored_bytes` are in the store.
 fn peak_restore_bytes(
     applier: &Applier<impl StateMachine>,
     rows: &RowSizes,
-    application_bytes: u64,
+    stored_bytes: u64,
 ) -> u64 {
     match &applier.families {
         Some(_) => rows.transfer_bytes,
         None if applier.is_in_store() => {
             // The last snapshot may be from a time when the state was smaller.
-            let snapshot_bytes = applier.size.bytes.max(application_bytes);
+            let snapshot_bytes = applier.size.bytes.max(stored_bytes);
             let new_rows_bytes = CUSTOM_RESTORE_COPIES * snapshot_bytes;
-            application_bytes + snapshot_bytes + new_rows_bytes
+            stored_bytes + snapshot_bytes + new_rows_bytes
         }
         // The store holds only the old snapshot and the new one.
         None => 2 * applier.size.bytes,

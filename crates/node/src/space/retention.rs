@@ -9,6 +9,8 @@
 //! `NodeConfig::kept_entries` limits the number of entries in the same way. A leader postpones a
 //! compaction, up to a limit, while a follower still needs the entries.
 //!
+//! A host lowers the floor of its nodes while their logs together exceed its budget.
+//!
 //! A leader also *spares* the entries that a silent member has missed, while they are smaller than
 //! the state and thus cheaper to send than a snapshot. A state of unknown size counts as empty.
 //! Nothing is spared beyond `kept_entries`, because that many commands are known to be slow.
@@ -44,6 +46,8 @@ pub(crate) struct StateSize {
 ///
 /// Invariant: the runs cover the entries from `first` to the applied index, and sum up to `bytes`.
 pub(crate) struct LogRetention {
+    /// The floor in the node's options.
+    configured_bytes: u64,
     floor_bytes: u64,
     kept_entries: u64,
     /// The first index of the log.
@@ -59,6 +63,7 @@ pub(crate) struct LogRetention {
 impl LogRetention {
     pub(crate) fn new(floor_bytes: u64, kept_entries: Option<u64>, first: u64) -> Self {
         LogRetention {
+            configured_bytes: floor_bytes,
             floor_bytes,
             kept_entries: kept_entries.unwrap_or(u64::MAX),
             first,
@@ -71,6 +76,12 @@ impl LogRetention {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Makes a compaction due once the log exceeds `bytes_max`, or ends that limit.
+    pub(crate) fn limit(&mut self, bytes_max: Option<u64>) {
+        let floor_bytes_max = bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
+        self.floor_bytes = self.configured_bytes.min(floor_bytes_max);
     }
 
     /// Returns the size of the applied entries from `index` on. The run that contains `index`

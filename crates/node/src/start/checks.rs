@@ -4,7 +4,8 @@ use raft_rocks::{Admission, RaftMachineStorage, StartingNode};
 
 use crate::error::{Error, Reason, Result};
 use crate::machine::context::{Context, WriteMode};
-use crate::machine::{self, DataLocation, StateMachine, ownership};
+use crate::machine::{self, DataLocation, StateMachine, answers, ownership};
+use crate::membership::destroyed::Replica;
 use crate::membership::identity::Identity;
 use crate::options::NodeConfig;
 
@@ -97,6 +98,12 @@ pub(super) fn check_start(
     let requested = new_identity(storage, config)?;
     let Some(stored) = stored_identity(storage)? else {
         check_contents(storage, None, expected)?;
+        let replica = Replica {
+            group: storage.group_id(),
+            id: requested.node,
+        };
+        replica.check_is_new(storage.store())?;
+
         let admission = admit(storage, StartingNode::Id(requested.node))?;
         return Ok((requested, admission));
     };
@@ -142,8 +149,22 @@ fn check_contents(
     Ok(())
 }
 
+/// Refuses a machine with durable data that a join would replace.
+pub(super) fn check_join(storage: &RaftMachineStorage, machine: &impl StateMachine) -> Result<()> {
+    answers::check_start(storage, machine)?;
+    let Some(evidence) = describe_data(storage, machine)? else {
+        return Ok(());
+    };
+
+    let reason = format!(
+        "{evidence}, which a join would replace; to keep this data, create the cluster on this \
+         node; otherwise move the data aside, and start again"
+    );
+    Err(Error::invalid("machine", reason))
+}
+
 /// Describes the durable data of a machine, or returns `None` if it has none.
-pub(super) fn describe_data(
+fn describe_data(
     storage: &RaftMachineStorage,
     machine: &impl StateMachine,
 ) -> Result<Option<String>> {
@@ -163,7 +184,7 @@ pub(super) fn describe_data(
         }
     }
 
-    let reader = storage.store().database();
+    let reader = storage.reader();
     let context = Context::new(storage, &reader, WriteMode::Refused, 0);
     let has_data = machine::has_data(machine, &context)?;
     Ok(has_data.then(|| "it has data".to_owned()))

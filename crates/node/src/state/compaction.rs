@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::machine::StateMachine;
 use crate::machine::applier::snapshot_metadata;
 use crate::replication::followers::Followers;
-use crate::snapshot::producer::EndedJob;
+use crate::snapshot::producer::{EndedJob, WantedBy};
 use crate::space::policy::{Compaction, Facts};
 use crate::space::reclaim::Step;
 
@@ -47,17 +47,37 @@ impl<M: StateMachine> AppliedState<M> {
         if self.snapshots.is_postponed_for_transfer() {
             followers.close_stalled_snapshots(raft);
         }
+
+        self.discard_expired_snapshot()?;
+        let is_job_running = self.snapshots.job_index().is_some();
+        let is_working = || is_job_running || followers.has_progressing_transfer(raft);
+        self.snapshots.permit.return_if_idle(is_working);
         Ok(())
     }
 
     fn begin_wanted_snapshot(&mut self) -> Result<()> {
-        if self.snapshots.take_demand()
-            && self.may_snapshot()
-            && !self
-                .snapshots
-                .postpone_for_transfer(self.applier.size.bytes)
+        let Some(wanted_by) = self.snapshots.take_demand() else {
+            return Ok(());
+        };
+        let state_bytes = self.applier.size.bytes;
+        if !self.may_snapshot() || self.snapshots.postpone_for_transfer(state_bytes) {
+            return Ok(());
+        }
+
+        if self.try_begin_snapshot()? && wanted_by == WantedBy::Follower {
+            self.snapshots.permit.await_transfer(self.election_ticks);
+        }
+        Ok(())
+    }
+
+    /// Deletes a snapshot of data in the store that nobody has [used](crate::snapshot::unused) for a
+    /// while. That takes a sync, so it needs a permit.
+    fn discard_expired_snapshot(&mut self) -> Result<()> {
+        if let Some(index) = self.unused_snapshot.expired_index(self.election_ticks)
+            && self.snapshots.permit.take()
         {
-            self.begin_snapshot()?;
+            self.unused_snapshot = Default::default();
+            self.storage.discard_snapshot(index)?;
         }
         Ok(())
     }
@@ -75,7 +95,7 @@ impl<M: StateMachine> AppliedState<M> {
         // Data in the store may have grown since its last snapshot.
         let mut snapshot_bytes = self.applier.size.bytes;
         if self.applier.is_in_store() {
-            snapshot_bytes = snapshot_bytes.max(store.recent_space().application_bytes);
+            snapshot_bytes = snapshot_bytes.max(self.row_sizes.equal_share(store));
         }
 
         let facts = Facts {
@@ -181,7 +201,7 @@ impl<M: StateMachine> AppliedState<M> {
                 let is_snapshot_required = first > self.storage.applied_index() + 1;
                 let state_bytes = self.applier.size.bytes;
                 if is_snapshot_required || !self.snapshots.postpone_for_transfer(state_bytes) {
-                    self.begin_snapshot()?;
+                    self.try_begin_snapshot()?;
                 }
             }
         }
@@ -207,7 +227,8 @@ impl<M: StateMachine> AppliedState<M> {
                 self.snapshots.give_up_ready_backups();
             }
 
-            self.storage.compact(first)?;
+            // This does not wait for the pending syncs, which a host would do once per group.
+            self.storage.batch().compact(first).write_unsynced()?;
             if let Some(snapshot) = outdated {
                 self.storage.discard_snapshot(snapshot.index)?;
             }
@@ -225,12 +246,18 @@ impl<M: StateMachine> AppliedState<M> {
         self.index > 0 && self.applier.index <= self.index && self.snapshots.may_begin()
     }
 
-    /// Begins a snapshot of the current state. The caller must have checked `may_snapshot`.
-    fn begin_snapshot(&mut self) -> Result<()> {
+    /// Begins a snapshot of the current state, unless the node's host has too many in progress.
+    /// Returns whether it has begun. The caller must have checked `may_snapshot`.
+    fn try_begin_snapshot(&mut self) -> Result<bool> {
+        if !self.snapshots.permit.take() {
+            return Ok(false);
+        }
+
         let term = self.storage.term_at(self.index)?;
         let metadata = snapshot_metadata(self.index, term, &self.members);
         self.snapshots
-            .begin(metadata, &mut self.applier, &mut self.metrics)
+            .begin(metadata, &mut self.applier, &mut self.metrics)?;
+        Ok(true)
     }
 }
 

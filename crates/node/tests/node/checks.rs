@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use raft_rocks::PinnedReader;
 use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::{
-    Context, FrozenState, MachineResult, MachineTester, RowMachine, StateMachine,
+    Context, DataLocation, FrozenState, MachineResult, MachineTester, RowMachine, StateMachine,
 };
 
 use crate::harness::assert_refused;
@@ -274,4 +275,55 @@ fn check_accepts_a_batch_that_a_node_writes_in_parts() {
     let jobs = [vec![1; 3 << 20], vec![2; 2 << 20], vec![3]];
 
     MachineTester::check(|| Queue, &jobs, |_, _| Ok(())).unwrap();
+}
+
+/// Keeps its commands as rows, and writes its own snapshots, in which each has one byte.
+struct PinnedLetters;
+
+fn write_letters(rows: &PinnedReader, out: &mut dyn Write) -> MachineResult<()> {
+    for row in rows.scan(FAMILY, ..)? {
+        out.write_all(&row?.0)?;
+    }
+    Ok(())
+}
+
+impl StateMachine for PinnedLetters {
+    type Output = ();
+
+    fn apply(&mut self, letter: &[u8], context: &mut Context) -> MachineResult<()> {
+        context.put(FAMILY, letter, "");
+        Ok(())
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
+        write_letters(&context.pinned_reader()?, out)
+    }
+
+    fn freeze(&mut self, context: &Context) -> MachineResult<Option<FrozenState>> {
+        let rows = context.pinned_reader()?;
+        Ok(Some(Box::new(move |out| write_letters(&rows, out))))
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        context.delete_range(FAMILY, ..);
+        for letter in std::io::read_to_string(snapshot)?.bytes() {
+            context.put(FAMILY, [letter], "");
+        }
+        Ok(())
+    }
+
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
+    }
+
+    fn has_data(&self, context: &Context) -> MachineResult<bool> {
+        Ok(context.stored()?.scan(FAMILY, ..)?.next().is_some())
+    }
+}
+
+/// Regression: the machine could pin only a store of its own, which was not that of the tester.
+#[test]
+fn machine_whose_freeze_pins_its_rows_passes() {
+    MachineTester::check_with_families(&[FAMILY], || PinnedLetters, &COMMANDS, |_, _| Ok(()))
+        .unwrap();
 }

@@ -29,10 +29,12 @@ mod flow;
 mod forced_clusters;
 mod forwarding;
 mod handovers;
+mod hosts;
 mod jobs;
 mod limits;
 mod loads;
 mod machines;
+mod many_nodes;
 mod membership_data;
 #[cfg(feature = "metrics")]
 mod metrics;

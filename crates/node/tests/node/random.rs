@@ -29,8 +29,11 @@
 //! In every second run, one node then forces a new cluster with a jump of its index, sometimes
 //! twice. Further nodes join that cluster under the same faults.
 //!
+//! [`hosts`] has separate runs for the groups of `Host`s.
+//!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
+mod hosts;
 mod overload;
 
 use std::collections::BTreeMap;
@@ -624,8 +627,8 @@ impl Run {
     }
 }
 
-/// Runs one cluster, and returns the numbers of its events and the ticks of its recovery.
-fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
+/// Runs one cluster.
+fn run(seed: u64) -> Report {
     let mut run = Run::bootstrap(seed);
     if run.cluster.setup.is_plain {
         run.run_faults(FAULT_TICKS);
@@ -675,8 +678,11 @@ struct Totals {
     longest_recovery_ticks: usize,
 }
 
+/// The numbers of a run's events, and the ticks of its recovery.
+type Report = (BTreeMap<&'static str, u64>, usize);
+
 /// Runs one cluster for each seed, on all processors.
-fn run_all(seeds: &[u64]) -> Totals {
+fn run_all(seeds: &[u64], run: fn(u64) -> Report) -> Totals {
     let totals = Mutex::new(Totals::default());
     for_each_in_parallel(seeds, |&seed| {
         let result = std::panic::catch_unwind(|| run(seed));
@@ -696,41 +702,54 @@ fn run_all(seeds: &[u64]) -> Totals {
     totals.into_inner().unwrap()
 }
 
-fn nodes_survive_random_faults(effort: Effort) {
+/// Returns the seeds that the environment asks for. By default, these are the seeds of `round`.
+fn seeds(round: &[u64]) -> Vec<u64> {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
-    let round = effort.choose(&BRIEF_ROUND[..], &THOROUGH_ROUND);
-    let seeds: Vec<u64> = match var::<u64>("RAFT_ROCKS_CLUSTER_SEEDS") {
-        Some(count) => (0..count)
-            .map(|offset| first.wrapping_add(offset))
-            .collect(),
-        None => round
-            .iter()
-            .map(|offset| first.wrapping_add(*offset))
-            .collect(),
+    let offsets = match var::<u64>("RAFT_ROCKS_CLUSTER_SEEDS") {
+        Some(count) => Vec::from_iter(0..count),
+        None => round.to_vec(),
     };
-    let count = seeds.len();
+    Vec::from_iter(offsets.iter().map(|offset| first.wrapping_add(*offset)))
+}
 
+/// Runs all seeds, none of which may fail, and returns the numbers of their events. From 30 seeds on,
+/// these must have `kinds_of_events` different names.
+fn check_seeds(
+    seeds: &[u64],
+    run: fn(u64) -> Report,
+    kinds_of_events: usize,
+) -> BTreeMap<&'static str, u64> {
     let Totals {
         events,
         failed_seeds,
         longest_recovery_ticks,
-    } = run_all(&seeds);
+    } = run_all(seeds, run);
     println!(
-        "{count} seeds from {first}, {} violations, recovery within {longest_recovery_ticks} \
-         ticks: {events:?}",
+        "{} seeds from {}, {} violations, recovery within {longest_recovery_ticks} ticks: \
+         {events:?}",
+        seeds.len(),
+        seeds[0],
         failed_seeds.len()
     );
+
     assert!(failed_seeds.is_empty(), "seeds {failed_seeds:?}");
+    assert!(
+        seeds.len() < 30 || events.len() == kinds_of_events,
+        "a kind of event is missing"
+    );
+    events
+}
+
+fn nodes_survive_random_faults(effort: Effort) {
+    let seeds = seeds(effort.choose(&BRIEF_ROUND[..], &THOROUGH_ROUND));
+    let events = check_seeds(&seeds, run, KINDS_OF_EVENTS);
 
     // A few arbitrary seeds may have no two members with data in the store.
-    let is_known_round = first == 0 && count >= THOROUGH_ROUND.len();
+    let is_known_round =
+        var("RAFT_ROCKS_SEED").unwrap_or(0) == 0_u64 && seeds.len() >= THOROUGH_ROUND.len();
     assert!(
         !is_known_round || events.contains_key(COMPARED_INTERVALS),
         "no digests were compared"
-    );
-    assert!(
-        count < 30 || events.len() == KINDS_OF_EVENTS,
-        "a kind of event is missing"
     );
 }
 brief_and_thorough!(nodes_survive_random_faults);

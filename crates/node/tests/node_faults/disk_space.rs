@@ -3,5 +3,6 @@
 //!
 //! Needs root, loop devices and ext4.
 
+mod many_groups;
 mod nodes;
 mod rows;

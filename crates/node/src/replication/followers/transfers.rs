@@ -61,6 +61,18 @@ impl Followers {
         followers.any(|follower| follower.snapshots.has_open_file())
     }
 
+    /// Returns whether a follower has yet to acknowledge a snapshot.
+    pub(crate) fn has_transfer<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        let mut followers = self.by_id.values();
+        followers.any(|follower| follower.snapshots.awaits_acknowledgement(raft))
+    }
+
+    /// Returns whether the transfer of a snapshot is running. One to a silent follower is not.
+    pub(crate) fn has_progressing_transfer<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        let mut followers = self.by_id.values();
+        followers.any(|follower| follower.snapshots.is_progressing(raft))
+    }
+
     /// Frees the disk space that transfers without progress keep in use.
     pub(crate) fn close_stalled_snapshots<S: Storage>(&mut self, raft: &Raft<S>) {
         for follower in self.by_id.values_mut() {

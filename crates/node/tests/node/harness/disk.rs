@@ -6,7 +6,7 @@ use std::task::Waker;
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_node::{DurableNode, Role, StateMachine};
 
-/// Gives a node a waker. Its commands then stay unsynced until a [`RunningSync`] ends, or until the
+/// Gives a node a waker. Its Readies then stay unsynced until a [`RunningSync`] ends, or until the
 /// node blocks.
 pub fn hold_syncs(node: &mut DurableNode<impl StateMachine>) {
     node.storage().store().hold_syncs();
@@ -23,12 +23,14 @@ pub struct RunningSync {
 impl RunningSync {
     /// Begins a sync if the node waits for one.
     pub fn begin(node: &DurableNode<impl StateMachine>) -> Option<RunningSync> {
+        // A vote has no entry. It stays in the queue, because the syncs are held.
+        let storage = node.storage();
         let log = &node.raw().raft.raft_log;
-        if log.persisted >= log.last_index() || node.status().role == Role::Stopped {
+        let is_waiting = log.persisted < log.last_index() || has_unsynced_writes(storage);
+        if !is_waiting || node.status().role == Role::Stopped {
             return None;
         }
 
-        let storage = node.storage();
         let (sender, end) = channel();
         allow_injected_failure(
             storage
@@ -47,6 +49,12 @@ impl RunningSync {
             allow_injected_failure(result);
         }
     }
+}
+
+/// Returns whether a write waits for a sync. Any other one leaves the queue once it is written.
+fn has_unsynced_writes(storage: &RaftMachineStorage) -> bool {
+    wait_until_written(storage);
+    storage.store().stats().queued_writes > 0
 }
 
 /// Waits until the pending writes are in the WAL or have failed, so that a seed repeats its run.

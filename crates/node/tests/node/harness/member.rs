@@ -2,7 +2,7 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -23,7 +23,6 @@ use super::probe::Probe;
 use super::running::Running;
 use super::setup::Setup;
 use super::wire::Inspect;
-use crate::common::{copy_live, wal_files};
 
 /// The parts of a cluster that all members use.
 #[derive(Default)]
@@ -496,16 +495,7 @@ impl Member {
         };
         let dir = self.dir.clone();
         let image = dir.with_extension("image");
-        disk::wait_until_written(&probe.storage);
-        copy_live(probe.storage.store(), &dir, &image);
-
-        let (synced_wal, synced) = probe.synced();
-        let wal = wal_files(&image).pop().unwrap();
-        let len = wal.metadata().unwrap().len();
-        let has_unsynced_writes = synced_wal.file_name() == wal.file_name() && synced < len;
-        if has_unsynced_writes && let Some(new_len) = cut(&mut self.rng, synced..len) {
-            let wal = File::options().write(true).open(wal).unwrap();
-            wal.set_len(new_len).unwrap();
+        if probe.write_crash_image(&dir, &image, |unsynced| cut(&mut self.rng, unsynced)) {
             self.shared.count("power cuts that lost writes");
             if probe.storage.persisted_index() + 1 < probe.storage.log_range().end {
                 self.shared.count("power cuts during a sync");

@@ -1,15 +1,17 @@
 //! Observes a node between its calls, and stops it there.
 
 use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use raft_rocks::RaftMachineStorage;
 
 use super::disk;
 use super::history::History;
-use crate::common::{logging, sync_marker_file, wal_files_in};
+use crate::common::{copy_live, logging, sync_marker_file, wal_files, wal_files_in};
 
 /// The modules whose log lines are stop points, each with its file.
 const STOP_MODULES: [(&str, &str); 5] = [
@@ -126,6 +128,29 @@ impl Probe {
             }
             self.points_left.set(Some(left - 1));
         }
+    }
+
+    /// Copies the store in `dir` to `image`, as a crash would leave it. `cut` gets the unsynced range
+    /// of the WAL, and may return its new length. Returns whether it has.
+    pub fn write_crash_image(
+        &self,
+        dir: &Path,
+        image: &Path,
+        cut: impl FnOnce(Range<u64>) -> Option<u64>,
+    ) -> bool {
+        disk::wait_until_written(&self.storage);
+        copy_live(self.storage.store(), dir, image);
+
+        let (synced_wal, synced) = self.synced();
+        let wal = wal_files(image).pop().unwrap();
+        let len = wal.metadata().unwrap().len();
+        let has_unsynced_writes = synced_wal.file_name() == wal.file_name() && synced < len;
+        if has_unsynced_writes && let Some(new_len) = cut(synced..len) {
+            let wal = File::options().write(true).open(wal).unwrap();
+            wal.set_len(new_len).unwrap();
+            return true;
+        }
+        false
     }
 
     /// Returns the WAL of the last sync, and the length of its part that survives any power cut.

@@ -251,7 +251,7 @@ impl Running {
 }
 
 /// Gives the tags in a forward to the oldest requests that lack one. A fence has no request.
-fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Forward) {
+pub fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Forward) {
     let numbered = forward.commands.iter().zip(forward.first_number..);
     let mut commands = numbered.filter(|(command, _)| !command.is_empty());
 
@@ -268,7 +268,7 @@ fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Forward) {
 }
 
 /// Turns a held change into a proposal if the leader has appended its entry.
-fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
+pub fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
     let raft = &node.raw().raft;
     if let Request::HeldChange { index, term } = *request
         && raft.term == term
@@ -280,7 +280,7 @@ fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
 }
 
 /// Proposes a change. It has membership data at every second index, and if it is refused without.
-fn change_with_some_data(
+pub fn change_with_some_data(
     node: &mut DurableNode<Machine>,
     changes: &[(ConfChangeType, u64)],
 ) -> raft_rocks_node::Result<RequestId> {
@@ -318,7 +318,7 @@ fn can_elect_after(leader: &RawNode<RaftMachineStorage>, change: &ConfChange) ->
 
 /// Describes a proposal that `node` has just accepted, so that the history can check its outcome.
 /// Returns `None` after an expected refusal.
-fn proposal(
+pub fn proposal(
     result: raft_rocks_node::Result<RequestId>,
     node: &DurableNode<Machine>,
 ) -> Option<(RequestId, Request)> {
