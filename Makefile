@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-rest crash nemesis bench loads growth microbench fuzz book
+.PHONY: help demo test test-rest crash nemesis bench loads growth hosts microbench fuzz book
 .PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash downgrade
 
 STAGE := scripts/stage
@@ -32,6 +32,7 @@ POWER_CUTS ?= 1000
 IMAGES ?= 600
 FILE_SYSTEMS ?= ext4 xfs btrfs
 CLUSTER_SEEDS ?= 2000
+HOST_SEEDS ?= 1000
 # `make test` uses fixed seeds. The long targets run the same tests with more rounds, and with new seeds.
 ifndef SEED
 SEED := $(shell echo $$((RANDOM * 32768 + RANDOM)))
@@ -49,7 +50,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench growth server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
+ifneq ($(filter bench growth hosts server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
@@ -82,7 +83,7 @@ crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power
 	@$(BUILD_CRASH_PROGRAM)
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
-nemesis: setup ## Checks clusters of DurableNode, of RawNode and of the gRPC runtime for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
+nemesis: setup ## Checks clusters of DurableNode, of RawNode, of Host and of the gRPC runtime for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
 	@scripts/setup mounts
 	@$(STAGE) "build" cargo build $(REST) --test grpc_histories --bin raft-rocks-grpc-nemesis
 	@$(STAGE) "nemesis: clusters under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-grpc-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
@@ -100,6 +101,10 @@ loads: setup ## Measures the gRPC runtime in processes: rates, failovers, a join
 growth: setup ## Times the calls of the store, the node and the openraft adapter at a usual size and at ten times that; GROWTH passes flags (--help)
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-growth
 	@$(STAGE) "growth" $(CARGO_TARGET_DIR)/release/raft-rocks-growth $(GROWTH)
+
+hosts: setup ## Compares a Host of many groups with a plain loop and with lone nodes; HOSTS passes flags (--help)
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-growth
+	@$(STAGE) "hosts" $(CARGO_TARGET_DIR)/release/raft-rocks-growth hosts $(HOSTS)
 
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)
@@ -141,8 +146,9 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "contents of packages" scripts/check-packages
 	@$(STAGE) "package" cargo package --package raft-rocks --package raft-rocks-node --package raft-storage-conformance --allow-dirty $(LOCKED)
 
-models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults, and checks the store and the group commit against models
+models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode and HOST_SEEDS (1,000) of Host under faults, and checks the store and the group commit against models
 	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) $(OPTIMISED) --test node nodes_survive -- $(SKIP_BRIEF) --nocapture
+	@$(STAGE) "hosts" env RAFT_ROCKS_CLUSTER_SEEDS=$(HOST_SEEDS) $(CAMPAIGN) $(ENGINE) $(OPTIMISED) --test node hosts_survive -- $(SKIP_BRIEF) --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) $(ENGINE) $(OPTIMISED) --test conformance --test group_commit_model
 

@@ -28,7 +28,7 @@ const CONTROL_HISTORIES_MAX: u64 = 5;
 pub struct Arguments {
     /// The number of histories. Each has a new cluster, and takes about 30 seconds, or with the
     /// gRPC runtime two minutes.
-    #[arg(long, default_value_t = 6, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..))]
     histories: u64,
     /// Begins new histories for this time instead.
     #[arg(long, conflicts_with = "histories", value_parser = value_parser!(u64).range(1..))]

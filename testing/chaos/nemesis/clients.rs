@@ -30,6 +30,7 @@ pub fn call_interval(kind: Kind) -> Duration {
         Kind::RawNodes => Duration::from_millis(5),
         // All members of these kinds accept swaps, which cost more than reads.
         Kind::DurableNode => Duration::from_millis(10),
+        Kind::Hosts => Duration::from_millis(20),
         Kind::Grpc => Duration::from_millis(15),
     }
 }
@@ -55,7 +56,7 @@ impl Clients {
             keys_per_step: match kind {
                 Kind::DurableNode | Kind::Grpc => 1,
                 // These keys belong to different groups, whose entries then share batches.
-                Kind::RawNodes => 3,
+                Kind::RawNodes | Kind::Hosts => 3,
             },
             last_value: 0,
         }

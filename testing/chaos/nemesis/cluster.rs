@@ -265,6 +265,10 @@ impl<'a> Cluster<'a> {
     /// Makes the node `new` a voter in place of `old`. Any outcome can be unknown, so each step
     /// follows from a read of the members.
     pub fn replace(&self, old: u64, new: u64) -> Result<()> {
+        if self.plan.setup.kind == Kind::Hosts {
+            return self.replace_in_all_groups(old, new);
+        }
+
         self.wait_for(
             &format!("the replacement of node {old} by node {new}"),
             || {
@@ -279,6 +283,23 @@ impl<'a> Cluster<'a> {
                 (!replica.voters.contains(&old)).then_some(())
             },
         )
+    }
+
+    /// Does the same for the groups of hosts. Each host takes the steps that are due in the groups
+    /// that it leads.
+    fn replace_in_all_groups(&self, old: u64, new: u64) -> Result<()> {
+        let goal = format!("the replacement of node {old} by node {new} in all groups");
+        self.wait_for(&goal, || {
+            let mut members = self.members();
+            for member in &members {
+                member.ask(&Request::AddLearner { id: new });
+                member.ask(&Request::Replace { old, new });
+            }
+
+            members.retain(|member| member.id != old && member.id != new);
+            let replica = read_replica(members.first()?)?;
+            (!replica.voters.contains(&old)).then_some(())
+        })
     }
 
     /// Checks that all members have the same state at the same index. The clients must have ended.

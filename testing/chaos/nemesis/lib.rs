@@ -2,9 +2,10 @@
 //!
 //! A *history* is the life of one cluster. Its seed gives a `plan`, whose `faults` strike the
 //! `cluster` while the `clients` swap and read registers. Each `member` of the cluster is a process
-//! of this program that runs a `node`: a `DurableNode`, eight plain `RawNode`s on one store, or,
-//! with the feature `grpc`, the gRPC runtime. Only the last kind needs the `network` and the
-//! `operator`. `run` puts these parts together, and the `campaign` repeats that with further seeds.
+//! of this program that runs a `node`: a `DurableNode`, eight plain `RawNode`s on one store, a
+//! `Host` of 64 groups, or, with the feature `grpc`, the gRPC runtime. Only the last kind needs the
+//! `network` and the `operator`. `run` puts these parts together, and the `campaign` repeats that
+//! with further seeds.
 #![cfg(all(target_os = "linux", feature = "tools"))]
 
 mod campaign;

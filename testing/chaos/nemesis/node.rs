@@ -8,6 +8,7 @@ mod grpc;
 #[path = "../../../crates/node/examples/replicated_map.rs"]
 #[expect(dead_code, reason = "only the transport is used")]
 mod guide;
+mod host;
 mod machines;
 mod raw;
 
@@ -20,6 +21,7 @@ use raft_rocks_testkit::slow_syncs;
 
 use self::common::{emit, report};
 use self::durable::Server;
+use self::host::HostServer;
 use self::machines::{InMemory, InStore};
 use self::raw::RawServer;
 use crate::protocol::{Event, Kind, Settings};
@@ -50,6 +52,10 @@ fn run(settings: &str) -> MachineResult<ExitCode> {
             Server::<InStore>::start(settings).map(Server::serve)
         }
         Kind::DurableNode => Server::<InMemory>::start(settings).map(Server::serve),
+        Kind::Hosts if settings.setup.has_data_in_store => {
+            HostServer::<InStore>::start(settings).map(HostServer::serve)
+        }
+        Kind::Hosts => HostServer::<InMemory>::start(settings).map(HostServer::serve),
         #[cfg(feature = "grpc")]
         Kind::Grpc => grpc::run(settings),
         #[cfg(not(feature = "grpc"))]

@@ -77,6 +77,8 @@ pub enum Kind {
     /// The gRPC runtime, with mutual TLS.
     #[cfg_attr(not(feature = "grpc"), value(skip))]
     Grpc,
+    /// A Host with 64 groups, each of which has one register.
+    Hosts,
 }
 
 /// The settings that all nodes of a cluster share.
@@ -88,7 +90,7 @@ pub struct Setup {
     /// Whether the memtables are so small that the faults also meet flushes and recycled WALs.
     /// Otherwise the stores have the default options.
     pub has_small_memtables: bool,
-    /// See `NodeConfig::kept_bytes`. Plain `RawNode`s have a fixed limit for each group.
+    /// See `NodeConfig::kept_bytes`. A host has four times as much for all its groups. Plain `RawNode`s have a fixed limit for each group.
     pub kept_bytes: u64,
     /// The time that each `fdatasync` waits before it begins.
     pub sync_delay: Duration,
@@ -187,7 +189,8 @@ pub struct Replica {
     /// The applied index of each group. The runtime adds the number of swaps, because it cannot
     /// read its index and its registers at the same moment.
     pub applied_indexes: Vec<u64>,
-    /// The voters of both halves of a joint configuration, in ascending order.
+    /// The voters of both halves of a joint configuration, in ascending order. A host lists the
+    /// members of all its groups.
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
     /// The registers in the order of their keys.

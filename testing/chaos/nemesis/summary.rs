@@ -38,7 +38,7 @@ impl Summary {
         self.print_total("snapshots installed", |counts| counts.snapshots);
 
         match kind {
-            Kind::DurableNode => {
+            Kind::DurableNode | Kind::Hosts => {
                 self.print_total("their offers and chunks", |counts| counts.snapshot_messages);
                 self.print_total("stops on full disks", |counts| counts.stops_on_full_disks);
                 self.print_total("intervals compared", |counts| counts.compared_intervals);

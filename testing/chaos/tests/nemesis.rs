@@ -112,6 +112,22 @@ fn short_history_of_raw_nodes_uses_each_feature_and_is_linearizable() {
 }
 
 #[test]
+fn short_history_of_hosts_is_linearizable() {
+    let out = lasting_dir();
+    let mut faults = "replacement,kill";
+    if has_images() {
+        faults = "replacement,cut-all";
+    }
+
+    let flags = format!("--members hosts --histories 1 --faults {faults}");
+    let output = output_of(&mut nemesis(&out, &flags));
+
+    // The new member gets a snapshot of each group, but a crash may lose the report of some.
+    assert!(total(&output, "snapshots installed") > 0);
+    fs::remove_dir_all(out).unwrap();
+}
+
+#[test]
 fn kinds_of_members_take_turns_by_default() {
     let out = tempfile::tempdir().unwrap();
     let output = output_of(&mut nemesis(out.path(), "--histories 2 --faults pause"));

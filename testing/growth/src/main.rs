@@ -3,17 +3,20 @@
 //!
 //! A new measurement is one [`Case`] in a table of [`cases`]. Each run of it gets a new directory,
 //! and its set-up is not timed.
+//!
+//! The subcommand [`hosts`] is `make hosts`.
 
 mod case;
 mod cases;
 mod clock;
+mod hosts;
 mod run;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{Parser, value_parser};
+use clap::{Parser, Subcommand, value_parser};
 use raft_rocks_testkit::results::{Results, Spread};
 use raft_rocks_testkit::{memory_dir, report};
 
@@ -26,7 +29,11 @@ const SETTING: &str = "CPU time of all threads in microseconds. The last column 
 
 /// Times calls at a usual size N and at ten times that; writes growth.tsv and growth.md
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    other: Option<OtherBenchmark>,
+
     /// Run only the cases whose name or table contains this text
     #[arg(default_value = "")]
     filter: String,
@@ -44,8 +51,18 @@ struct Arguments {
     out: PathBuf,
 }
 
+#[derive(Subcommand)]
+enum OtherBenchmark {
+    /// Compares a Host of many groups with a plain loop and with lone nodes; writes hosts.tsv and hosts.md
+    Hosts(hosts::Arguments),
+}
+
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    if let Some(OtherBenchmark::Hosts(arguments)) = &arguments.other {
+        return hosts::run(arguments);
+    }
+
     let filter = arguments.filter.as_str();
     let mut results = Results {
         setting: SETTING.to_owned(),

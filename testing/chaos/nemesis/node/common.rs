@@ -6,7 +6,7 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use raft_rocks::{ErrorKind, FsyncPolicy, StoreOptions, rocksdb};
-use raft_rocks_node::{self as node, MachineResult, NodeConfig};
+use raft_rocks_node::{self as node, MachineResult, NodeConfig, RequestId};
 
 use super::machines::FAMILY;
 use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Settings, Setup};
@@ -48,6 +48,20 @@ pub fn may_be_full_disk(error: &raft_rocks::Error) -> bool {
     let cause = error.rocksdb_error().map(rocksdb::Error::kind);
     error.is_storage_full()
         || (error.kind() == ErrorKind::Failed && cause == Some(rocksdb::ErrorKind::IOError))
+}
+
+/// Returns the id of a request that a node has accepted, or `None` after an expected refusal.
+pub fn unless_refused(result: node::Result<RequestId>) -> node::Result<Option<RequestId>> {
+    use node::ErrorKind::{Busy, InvalidInput, NotLeader, StorageFull};
+
+    match result {
+        Ok(id) => Ok(Some(id)),
+        // The repetition of a change is invalid once the change has succeeded.
+        Err(error) if matches!(error.kind(), NotLeader | Busy | StorageFull | InvalidInput) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Writes a line with a single system call, which a kill cannot split.

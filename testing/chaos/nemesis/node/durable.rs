@@ -7,13 +7,12 @@ use std::time::Instant;
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft_rocks_node::{
-    DurableNode, Envelope, ErrorKind, MachineResult, NodeConfig, Outcome, RequestId,
-};
+use raft_rocks_node::{DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId};
 use raft_rocks_testkit::slow_syncs;
 
 use super::common::{
     TICK, configure, emit, reads_locally, receive_until, report, report_digests, store_options,
+    unless_refused,
 };
 use super::guide::{self, Input};
 use super::machines::{Registers, decode_row, encode_command};
@@ -151,17 +150,10 @@ impl<M: Registers> Server<M> {
             }
         };
 
-        match result {
-            Ok(id) => Ok(Progress::Waiting(id)),
-            Err(error) => match error.kind() {
-                // The repetition of a change is invalid once the change has succeeded.
-                ErrorKind::NotLeader
-                | ErrorKind::Busy
-                | ErrorKind::StorageFull
-                | ErrorKind::InvalidInput => Ok(Progress::Ended(Response::Refused)),
-                _ => Err(error.into()),
-            },
-        }
+        Ok(match unless_refused(result)? {
+            Some(id) => Progress::Waiting(id),
+            None => Progress::Ended(Response::Refused),
+        })
     }
 
     fn handle_readies(&mut self) -> MachineResult<()> {
