@@ -50,7 +50,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench growth hosts server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
+ifneq ($(filter bench growth server-bench microbench package ctl-manual,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))

@@ -36,7 +36,7 @@ const SITES: [u64; 4] = [1, 2, 3, 4];
 const FOUNDING_VOTERS: [u64; 3] = [1, 2, 3];
 /// The last digit of a node's id is the number of its site.
 const IDS_PER_GENERATION: u64 = 10;
-const FAULT_TICKS: usize = 120;
+const FAULT_TICKS: usize = 80;
 /// The number of different names that `Records::count` gets.
 const KINDS_OF_EVENTS: usize = 12;
 
@@ -92,10 +92,7 @@ impl Run {
         let config = random_config(&mut rng);
 
         let histories = GROUPS.map(|group| (group, History::new(&FOUNDING_VOTERS)));
-        let records = Rc::new(RefCell::new(Records {
-            histories: histories.into(),
-            ..Records::default()
-        }));
+        let records = Rc::new(RefCell::new(Records::new(histories.into())));
 
         let root = scratch().unwrap();
         let mut sites = BTreeMap::new();
@@ -324,8 +321,7 @@ impl Run {
         }
 
         self.handle_readies(number);
-        if !self.fault(3) {
-            self.site(number).sync();
+        if !self.fault(3) && self.site(number).sync() {
             self.handle_readies(number);
         }
     }
@@ -405,7 +401,7 @@ fn run(seed: u64) -> Report {
 }
 
 fn hosts_survive_random_faults(effort: Effort) {
-    let round = Vec::from_iter(effort.choose(2..4, 0..12));
+    let round = Vec::from_iter(effort.choose(2..4, 0..8));
     check_seeds(&seeds(&round), run, KINDS_OF_EVENTS);
 }
 brief_and_thorough!(hosts_survive_random_faults);

@@ -28,9 +28,18 @@ const UNUSED_GROUP: u64 = 77;
 pub struct Records {
     pub histories: BTreeMap<u64, History>,
     pub events: BTreeMap<&'static str, u64>,
+    /// The last entry that the histories have got from each replica, by its group and id.
+    reported: BTreeMap<(u64, u64), u64>,
 }
 
 impl Records {
+    pub fn new(histories: BTreeMap<u64, History>) -> Self {
+        Records {
+            histories,
+            ..Records::default()
+        }
+    }
+
     pub fn history(&mut self, group: u64) -> &mut History {
         self.histories.get_mut(&group).unwrap()
     }
@@ -39,11 +48,17 @@ impl Records {
         *self.events.entry(event).or_default() += 1;
     }
 
-    /// Passes the committed entries in the log of a replica to the history of its group.
-    fn report_commits(&mut self, storage: &RaftMachineStorage) {
-        let committed = storage.log_range().start..storage.hard_state().commit + 1;
-        for entry in storage.read_entries(committed, None).unwrap() {
-            self.history(storage.group_id()).on_committed(&entry);
+    /// Passes the newly committed entries of the node `id` to the history of its group.
+    fn report_commits(&mut self, id: u64, storage: &RaftMachineStorage) {
+        let group = storage.group_id();
+        let commit = storage.hard_state().commit;
+        let reported = self.reported.insert((group, id), commit).unwrap_or(0);
+
+        let first = storage.log_range().start.max(reported + 1);
+        if first <= commit {
+            for entry in storage.read_entries(first..commit + 1, None).unwrap() {
+                self.history(group).on_committed(&entry);
+            }
         }
     }
 }
@@ -54,6 +69,10 @@ struct Process {
     /// The requests without an outcome, by their groups.
     requests: BTreeMap<u64, BTreeMap<RequestId, Request>>,
     is_disk_full: bool,
+    /// The syncs of the store that the probe has seen.
+    noted_syncs: u64,
+    /// The id and the applied index with which the state of each group was last checked.
+    checked: BTreeMap<u64, (u64, u64)>,
 }
 
 pub struct Site {
@@ -117,7 +136,7 @@ impl Site {
         for group in host.groups() {
             let node = host.get(group).unwrap();
             let mut records = self.records.borrow_mut();
-            records.report_commits(node.storage());
+            records.report_commits(node.status().id, node.storage());
             records
                 .history(group)
                 .check_start(node.status().id, node.storage());
@@ -129,6 +148,8 @@ impl Site {
             probe,
             requests: BTreeMap::new(),
             is_disk_full: false,
+            noted_syncs: 0,
+            checked: BTreeMap::new(),
         });
     }
 
@@ -217,15 +238,23 @@ impl Site {
             }
         }
         host.tick();
+        check_prefixes(host);
     }
 
-    /// Ends the syncs for which the host waits.
-    pub fn sync(&mut self) {
-        if let Some(process) = &self.process {
-            // The next call of the host reports a failure.
-            let _ = process.host.store().batch().write();
-            process.probe.synced();
+    /// Ends the syncs for which the host waits, and returns whether there may have been any.
+    pub fn sync(&mut self) -> bool {
+        let Some(process) = &mut self.process else {
+            return false;
+        };
+        let store = process.host.store();
+        if store.stats().queued_writes == 0 {
+            return false;
         }
+
+        // The next call of the host reports a failure.
+        let _ = store.batch().write();
+        process.note_syncs();
+        true
     }
 
     /// Lets the host handle its Readies, checks the results, and returns its messages.
@@ -236,21 +265,28 @@ impl Site {
         };
 
         let host = &mut process.host;
-        let storage_of = |group| (group, host.get(group).unwrap().storage().clone());
-        let storages = Rc::new(BTreeMap::from_iter(host.groups().map(storage_of)));
+        let replica_of = |group| {
+            let node = host.get(group).unwrap();
+            (group, (node.raw().raft.id, node.storage().clone()))
+        };
+        let replicas = Rc::new(BTreeMap::from_iter(host.groups().map(replica_of)));
 
-        // A node logs each compaction before it makes it, and each Ready after its write.
-        let (records, probe) = (Rc::clone(&self.records), Rc::clone(&process.probe));
-        let compacting = Rc::clone(&storages);
-        logging::listen(move |record| match record.target() {
-            "raft_rocks_node::state::compaction" => {
-                let mut records = records.borrow_mut();
-                compacting
-                    .values()
-                    .for_each(|storage| records.report_commits(storage));
+        let report_commits = {
+            let replicas = Rc::clone(&replicas);
+            let records = Rc::clone(&self.records);
+            move || {
+                for (id, storage) in replicas.values() {
+                    records.borrow_mut().report_commits(*id, storage);
+                }
             }
-            "raft_rocks_node::ready" => drop(probe.synced()),
-            _ => {}
+        };
+
+        // A node logs each compaction before it deletes the entries.
+        let before_compaction = report_commits.clone();
+        logging::listen(move |record| {
+            if record.target() == "raft_rocks_node::state::compaction" {
+                before_compaction();
+            }
         });
 
         let result = host.handle_readies(|envelope| {
@@ -262,15 +298,13 @@ impl Site {
             let mut records = self.records.borrow_mut();
             records
                 .history(group)
-                .on_sent(envelope.sender(), &envelope, &storages[&group]);
+                .on_sent(envelope.sender(), &envelope, &replicas[&group].1);
             sent.push(envelope);
         });
         logging::listen(|_| {});
-        process.probe.synced();
+        process.note_syncs();
 
-        for storage in storages.values() {
-            self.records.borrow_mut().report_commits(storage);
-        }
+        report_commits();
         match result {
             Ok(events) => process.check(events, &mut self.records.borrow_mut()),
             Err(error) => {
@@ -322,20 +356,30 @@ impl Site {
 }
 
 impl Process {
+    /// Lets the probe note the length of the WAL after a sync, before further writes add to it.
+    fn note_syncs(&mut self) {
+        let syncs = self.host.store().stats().wal_syncs;
+        if std::mem::replace(&mut self.noted_syncs, syncs) != syncs {
+            self.probe.synced();
+        }
+    }
+
     /// Checks the state of each node, and the events of a call.
     fn check(&mut self, events: Vec<HostEvent<(u64, u64)>>, records: &mut Records) {
         for group in self.host.groups() {
             let node = self.host.get(group).unwrap();
-            let applied = node.status().applied_index;
-            let counters = node.machine().read(&node.storage().reader());
-
             let history = records.history(group);
             history.check_role(node.raw());
             History::check_own_copy(node.raw());
-            history.check_membership_data(node.status().id, applied, node.membership_data());
-            history.check_state(node.raw(), (applied, counters));
+
+            let raft = &node.raw().raft;
+            let (id, applied) = (raft.id, raft.raft_log.applied);
+            if self.checked.insert(group, (id, applied)) != Some((id, applied)) {
+                let counters = node.machine().read(&node.storage().reader());
+                history.check_membership_data(id, applied, node.membership_data());
+                history.check_state(node.raw(), (applied, counters));
+            }
         }
-        self.check_prefixes();
 
         for event in events {
             let HostEvent::Ended {
@@ -367,16 +411,17 @@ impl Process {
             }
         }
     }
+}
 
-    /// Checks that each row in the store belongs to a replica of this host.
-    fn check_prefixes(&self) {
-        for row in self.host.store().database().scan(FAMILY, ..).unwrap() {
-            let (key, _) = row.unwrap();
-            let group = u64::from_be_bytes(*key.first_chunk().unwrap());
-            assert!(
-                self.host.get(group).is_ok(),
-                "a row has the prefix of group {group}"
-            );
-        }
+/// Checks that each row in the store belongs to a replica of its host.
+fn check_prefixes(host: &Host<Machine>) {
+    let stored_groups = host.store().groups().unwrap();
+    for row in host.store().database().scan(FAMILY, ..).unwrap() {
+        let (key, _) = row.unwrap();
+        let group = u64::from_be_bytes(*key.first_chunk().unwrap());
+        assert!(
+            stored_groups.contains(&group),
+            "a row has the prefix of group {group}"
+        );
     }
 }
