@@ -49,7 +49,7 @@ impl FamilyOwners {
         }
         if owners.claims.contains_key(&group) {
             let reason = format!(
-                "group {group} has claimed other column families; drop that claim, and name all \
+                "group {group} has claimed column families already; drop that claim, and name all \
                  families in one call"
             );
             return Err(Error::invalid("families", reason));

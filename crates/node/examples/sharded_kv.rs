@@ -31,9 +31,8 @@ struct Shard;
 
 fn parse(command: &[u8]) -> Result<(&str, &str)> {
     let pair = str::from_utf8(command)?.strip_prefix("put ");
-    Ok(pair
-        .and_then(|pair| pair.split_once(' '))
-        .ok_or("use put KEY VALUE")?)
+    let pair = pair.and_then(|pair| pair.trim().split_once(char::is_whitespace));
+    Ok(pair.ok_or("use put KEY VALUE")?)
 }
 
 impl RowMachine for Shard {
@@ -54,7 +53,8 @@ impl RowMachine for Shard {
     }
 }
 
-const VERBS: &str = "put, get, group, leads, bootstrap, join, learner, replace and destroy";
+const USAGE: &str = "use put KEY VALUE, get KEY, group KEY, leads, bootstrap, join GROUP ID, \
+                     learner GROUP ID, replace GROUP OLD_ID NEW_ID or destroy GROUP ID";
 const TICK: Duration = Duration::from_millis(100);
 /// Holds a few messages of each group.
 const QUEUE_LEN: usize = 16 << 10;
@@ -182,7 +182,7 @@ impl Server {
         let done = |()| Done("done".to_owned());
         let host = &mut self.host;
 
-        Ok(match Vec::from_iter(line.splitn(4, ' '))[..] {
+        Ok(match Vec::from_iter(line.split_whitespace())[..] {
             ["put", key, ..] => Waiting(host.node(group_of(key))?.propose(line)?),
             ["get", key] => Waiting(host.node(group_of(key))?.read()),
             ["group", key] => Done(group_of(key).to_string()),
@@ -195,18 +195,18 @@ impl Server {
                 let changes = [(AddLearnerNode, id.parse()?)];
                 Waiting(host.node(group.parse()?)?.change_members(&changes)?)
             }
-            ["replace", group, old, new] => {
+            ["replace", group, old, new] if old != new => {
                 let changes = [(AddNode, new.parse()?), (RemoveNode, old.parse()?)];
                 Waiting(host.node(group.parse()?)?.change_members(&changes)?)
             }
-            _ => return Err(format!("use one of {VERBS}").into()),
+            _ => return Err(USAGE.into()),
         })
     }
 
     fn respond(&self, group: u64, line: &str, outcome: Outcome<()>) -> Result<String> {
         Ok(match outcome {
             Outcome::Readable => {
-                let key = line.strip_prefix("get ").unwrap_or_default();
+                let key = line.split_whitespace().last().unwrap_or_default();
                 match self.host.get(group)?.storage().reader().get(FAMILY, key)? {
                     Some(value) => format!("ok {}", String::from_utf8(value)?),
                     None => "missing".to_owned(),
@@ -229,7 +229,7 @@ fn list_leads(host: &Host<Shard>) -> String {
 /// The first line on a connection of another process.
 const PEER_GREETING: &str = "peer\n";
 /// The limit of a line and of a message, above the default of `NodeConfig::envelope_bytes_max`.
-const INPUT_LEN_MAX: u32 = 4 << 20;
+const INPUT_LEN_MAX: u64 = 4 << 20;
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the process that runs a node. A replica that returns to process 4 takes the id 104.
@@ -246,11 +246,9 @@ fn address(process: u64) -> String {
 fn link(&process: &u64) -> SyncSender<Envelope> {
     let (queue, envelopes) = sync_channel(QUEUE_LEN);
     thread::spawn(move || {
-        // After a failure, the messages that have queued up are outdated.
-        while envelopes
-            .recv()
-            .is_ok_and(|first| send(process, first, &envelopes).is_err())
-        {
+        for first in &envelopes {
+            // After the connection has failed, the messages that have queued up are outdated.
+            drop(send(process, first, &envelopes));
             envelopes.try_iter().for_each(drop);
         }
     });
@@ -299,20 +297,15 @@ fn serve(mut stream: &TcpStream, inputs: &SyncSender<Input>) -> Result<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let mut line = String::new();
-        (&mut reader)
-            .take(INPUT_LEN_MAX.into())
-            .read_line(&mut line)?;
-        if line == PEER_GREETING {
-            return read_messages(&mut reader, inputs);
-        }
-        // A line without its end is cut off, or too long.
-        if !line.ends_with('\n') {
-            return Ok(());
+        match reader.by_ref().take(INPUT_LEN_MAX).read_line(&mut line) {
+            Ok(0) => return Ok(()),
+            Ok(_) if line == PEER_GREETING => return read_messages(&mut reader, inputs),
+            Ok(_) if line.ends_with('\n') => {}
+            _ => return Ok(stream.write_all(b"refused use lines of UTF-8, below 4 MiB\n")?),
         }
 
         let (client, response) = channel();
-        let line = line.trim_end_matches(['\r', '\n']).to_owned();
-        inputs.send(Input::Request(line, client))?;
+        inputs.send(Input::Request(line.trim().to_owned(), client))?;
         stream.write_all((response.recv()? + "\n").as_bytes())?;
     }
 }
@@ -321,7 +314,7 @@ fn read_messages(stream: &mut impl Read, inputs: &SyncSender<Input>) -> Result<(
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
         let len = u32::from_be_bytes(prefix);
-        if len > INPUT_LEN_MAX {
+        if u64::from(len) > INPUT_LEN_MAX {
             return Err(format!("a message of {len} bytes exceeds envelope_bytes_max").into());
         }
 

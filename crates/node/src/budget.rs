@@ -1,19 +1,57 @@
 //! The limits that the nodes of a host share while they run. This module does no I/O.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The counters of a host. Only its thread uses them; they are atomic so that a node is `Send`.
-///
-/// Invariant: at most `permits_max` permits exist, together with those that have ended since the
-/// host's call began. A snapshot that blocks the host thus counts although it ends at once.
+use parking_lot::Mutex;
+
+/// The counters of a host. Only its thread uses them; they are synchronised so that a node is `Send`.
 pub(crate) struct Budget {
-    permits_max: usize,
-    taken_permits: AtomicUsize,
-    /// The part of `taken_permits` that the next call can use again.
-    ended_permits: AtomicUsize,
+    permits: Mutex<Permits>,
     /// The entries and snapshots that the nodes have accepted, and have not passed to the store.
     unwritten_bytes: AtomicU64,
+}
+
+/// Invariants:
+/// 1. The free, the ended and the existing permits add up to the host's limit.
+/// 2. A node gets a permit only if one remains for each node that has waited longer.
+#[derive(Default)]
+struct Permits {
+    free: usize,
+    /// The permits that have ended since the host's call began, and that only the next call can use
+    /// again. A snapshot that blocks the host thus counts although it ends at once.
+    ended: usize,
+    /// The numbers of the existing tickets.
+    queue: BTreeSet<u64>,
+}
+
+/// A node's place in the queue for a [`Permit`].
+pub(crate) struct Ticket {
+    budget: Arc<Budget>,
+    number: u64,
+}
+
+impl Ticket {
+    /// Exchanges the ticket for a permit, or returns it if the node has to wait.
+    pub(crate) fn redeem(self) -> Result<Permit, Ticket> {
+        let mut permits = self.budget.permits.lock();
+        let free = permits.free;
+        let earlier = permits.queue.range(..self.number).take(free).count();
+        if earlier == free {
+            drop(permits);
+            return Err(self);
+        }
+
+        permits.free -= 1;
+        Ok(Permit(Arc::clone(&self.budget)))
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.budget.permits.lock().queue.remove(&self.number);
+    }
 }
 
 /// The right of a node to write, send or delete snapshots.
@@ -21,34 +59,39 @@ pub(crate) struct Permit(Arc<Budget>);
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.0.ended_permits.fetch_add(1, Ordering::Relaxed);
+        self.0.permits.lock().ended += 1;
     }
 }
 
 impl Budget {
     pub(crate) fn new(permits_max: usize) -> Arc<Self> {
+        let permits = Permits {
+            free: permits_max,
+            ..Permits::default()
+        };
         Arc::new(Budget {
-            permits_max,
-            taken_permits: AtomicUsize::new(0),
-            ended_permits: AtomicUsize::new(0),
+            permits: Mutex::new(permits),
             unwritten_bytes: AtomicU64::new(0),
         })
     }
 
     /// Begins a call of the host, in which the nodes pass all that they have accepted to the store.
     pub(crate) fn begin_call(&self) {
-        let ended = self.ended_permits.swap(0, Ordering::Relaxed);
-        self.taken_permits.fetch_sub(ended, Ordering::Relaxed);
+        let mut permits = self.permits.lock();
+        permits.free += std::mem::take(&mut permits.ended);
         self.unwritten_bytes.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn take_permit(self: &Arc<Self>) -> Option<Permit> {
-        if self.taken_permits.load(Ordering::Relaxed) >= self.permits_max {
-            return None;
-        }
+    /// Returns the place at the end of the queue.
+    pub(crate) fn take_ticket(self: &Arc<Self>) -> Ticket {
+        let queue = &mut self.permits.lock().queue;
+        let number = queue.last().map_or(0, |last| last + 1);
+        queue.insert(number);
 
-        self.taken_permits.fetch_add(1, Ordering::Relaxed);
-        Some(Permit(Arc::clone(self)))
+        Ticket {
+            budget: Arc::clone(self),
+            number,
+        }
     }
 
     pub(crate) fn unwritten_bytes(&self) -> u64 {
@@ -99,13 +142,25 @@ mod tests {
     #[test]
     fn ended_permit_returns_only_with_the_next_call() {
         let budget = Budget::new(2);
-        let _running = budget.take_permit().unwrap();
-        drop(budget.take_permit().unwrap());
-        assert!(budget.take_permit().is_none());
+        let take_permit = || budget.take_ticket().redeem().ok();
+        let _running = take_permit().unwrap();
+        drop(take_permit().unwrap());
+        assert!(take_permit().is_none());
 
         budget.begin_call();
 
-        let _next = budget.take_permit().unwrap();
-        assert!(budget.take_permit().is_none());
+        let _next = take_permit().unwrap();
+        assert!(take_permit().is_none());
+    }
+
+    #[test]
+    fn free_permit_waits_for_the_earlier_ticket_until_that_is_dropped() {
+        let budget = Budget::new(1);
+        let (earlier, later) = (budget.take_ticket(), budget.take_ticket());
+
+        let later = later.redeem().err().unwrap();
+        drop(earlier);
+
+        assert!(later.redeem().is_ok());
     }
 }

@@ -143,6 +143,16 @@ fn replica_moves_to_a_new_process_and_returns_under_a_new_id() {
     assert_eq!(service.ask_any(&[old], "get colour"), "dark blue");
 }
 
+#[test]
+fn stray_spaces_do_not_change_a_request() {
+    let service = Service::new();
+
+    service.ask_any(&[1], " put  colour  dark blue \r");
+
+    assert_eq!(service.ask_any(&[2], "get  colour "), "dark blue");
+    assert!(service.ask(1, "put colour").contains("put KEY VALUE"));
+}
+
 /// The survivors elect a leader for a third of the groups at once, and keep serving the others.
 #[test]
 fn kill_of_a_process_costs_no_write_and_no_leadership_of_a_survivor() {

@@ -18,8 +18,8 @@ pub struct HostConfig {
     /// twice the size of a state whose compactions need snapshots.
     pub kept_bytes: u64,
     /// The most groups that write or send a snapshot at once; the default is 4, and the minimum 1.
-    /// The others wait. It also limits the snapshots for whose syncs one call of
-    /// [`handle_readies`](super::Host::handle_readies) blocks, apart from received ones.
+    /// The others wait, and get their turns in order. It also limits the snapshots for whose syncs
+    /// one call of [`handle_readies`](super::Host::handle_readies) blocks, apart from received ones.
     pub snapshots_max: usize,
 }
 

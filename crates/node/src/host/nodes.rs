@@ -39,6 +39,7 @@ struct Running<M: StateMachine> {
 /// 1. No group is both running and stopped.
 /// 2. Each running node that `is_busy` is listed in `busy`.
 /// 3. Each request of a node that is taken out has its outcome in `events`.
+/// 4. `events` reports only stops of groups that are still stopped.
 pub(super) struct Nodes<M: StateMachine> {
     running: BTreeMap<u64, Running<M>>,
     /// The text of the error with which each stopped group has ended.
@@ -63,9 +64,29 @@ impl<M: StateMachine> Nodes<M> {
             node: Box::new(node),
             is_busy: true,
         };
-        self.stopped.remove(&group);
+        self.forget_stop(group);
         self.running.insert(group, running);
         self.busy.push(group);
+    }
+
+    /// Adds a group that is not running, and whose `error` the caller reports.
+    pub(super) fn insert_stopped(&mut self, group: u64, error: &Error) {
+        self.stopped.insert(group, error.to_string());
+    }
+
+    /// Also withdraws the event of the stop, if the caller has not seen it yet.
+    fn forget_stop(&mut self, group: u64) {
+        if self.stopped.remove(&group).is_some() {
+            self.events.retain(|event| match event {
+                HostEvent::Stopped { group: other, .. } => *other != group,
+                HostEvent::Ended { .. } => true,
+            });
+        }
+    }
+
+    /// Returns whether a group is running or stopped.
+    pub(super) fn contains(&self, group: u64) -> bool {
+        self.running.contains_key(&group) || self.stopped.contains_key(&group)
     }
 
     pub(super) fn get(&self, group: u64) -> Result<&DurableNode<M>> {
@@ -136,13 +157,13 @@ impl<M: StateMachine> Nodes<M> {
     pub(super) fn stop(&mut self, group: u64, error: Error) {
         log::error!("group {group} has stopped: {error}");
         self.remove(group);
-        self.stopped.insert(group, error.to_string());
+        self.insert_stopped(group, &error);
         self.events.push(HostEvent::Stopped { group, error });
     }
 
     /// Forgets a group, and ends the requests of its node.
     pub(super) fn remove(&mut self, group: u64) {
-        self.stopped.remove(&group);
+        self.forget_stop(group);
         if let Some(Running { mut node, .. }) = self.running.remove(&group) {
             self.add_outcomes(group, node.requests.abandon());
             self.add_outcomes(group, node.proposer.abandon());

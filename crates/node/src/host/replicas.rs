@@ -14,6 +14,7 @@ use crate::membership::destroyed::{RECORDS_GROUP, Replica};
 use crate::membership::identity::{IDENTITY_RECORD, Identity};
 use crate::mode::Mode;
 use crate::options::NodeConfig;
+use crate::snapshot::permit::SnapshotPermit;
 use crate::start::starting::Starting;
 
 /// The groups for which a step of their start has failed.
@@ -83,7 +84,8 @@ impl<M: StateMachine> Host<M> {
     ///   own. Or `id` was [destroyed](Self::destroy) in a group.
     ///
     /// Otherwise the first error of `new_machine` or `DurableNode::bootstrap`. The groups without an
-    /// error are running.
+    /// error are running. For each other group, [`get`](Self::get) tells the next step: repeat this
+    /// call after `NotFound`, and [`restart`](Self::restart) the group after `Failed`.
     pub fn bootstrap(
         &mut self,
         groups: impl IntoIterator<Item = u64>,
@@ -94,7 +96,7 @@ impl<M: StateMachine> Host<M> {
         let bootstrap = |storage, config, machine, mode| {
             Starting::bootstrap(storage, config, machine, voters, mode)
         };
-        first_error(self.start(&replicas, bootstrap)?)
+        self.start_new(&replicas, bootstrap)
     }
 
     /// Starts an empty replica of each of these groups, under an `id` that the group has never had.
@@ -105,7 +107,7 @@ impl<M: StateMachine> Host<M> {
     /// As [`bootstrap`](Self::bootstrap).
     pub fn join(&mut self, groups: impl IntoIterator<Item = u64>, id: u64) -> Result<()> {
         let replicas = self.new_replicas(groups, id)?;
-        first_error(self.start(&replicas, Starting::join)?)
+        self.start_new(&replicas, Starting::join)
     }
 
     /// Starts the nodes of these [stopped](super::HostEvent::Stopped) groups again, with new
@@ -176,19 +178,22 @@ impl<M: StateMachine> Host<M> {
             return Ok(false);
         }
 
-        let reason = match stored_id(&self.store, replica.group) {
+        if is_stored && !self.nodes.contains(replica.group) {
+            let reason = "it belongs to another driver than this host; correct the group";
+            return Err(Error::invalid("group", reason));
+        }
+
+        match stored_id(&self.store, replica.group) {
             Ok(Some(id)) if id != replica.id => {
-                format!("the replica on this store is node {id}; correct the group or the id")
+                let reason =
+                    format!("the replica on this store is node {id}; correct the group or the id");
+                Err(Error::invalid("id", reason))
             }
-            Ok(None) if is_stored => {
-                "the group has no DurableNode; delete it with RaftStore::destroy_group".to_owned()
-            }
-            Ok(_) => return Ok(true),
+            Ok(_) => Ok(true),
             // Only the caller knows the id of a replica whose record is corrupt.
-            Err(error) if error.kind() == ErrorKind::Corruption => return Ok(true),
-            Err(error) => return Err(error),
-        };
-        Err(Error::invalid("id", reason))
+            Err(error) if error.kind() == ErrorKind::Corruption => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the replicas for a first start, unless the store has or had one of them.
@@ -205,6 +210,12 @@ impl<M: StateMachine> Host<M> {
 
     fn check_is_new(&self, replica: Replica) -> Result<()> {
         check_group(replica.group)?;
+        if replica.id == raft::INVALID_ID {
+            return Err(Error::invalid(
+                "id",
+                "0 is no id of a node; pass another one",
+            ));
+        }
         if stored_id(&self.store, replica.group)?.is_some() {
             return Err(Error(Reason::WrongStart {
                 advice: "has a replica of it already; leave the group out, or destroy that replica \
@@ -213,6 +224,21 @@ impl<M: StateMachine> Host<M> {
             }));
         }
         replica.check_is_new(&self.store)
+    }
+
+    /// Takes a first start. A replica whose start fails after it was stored counts as stopped.
+    fn start_new(
+        &mut self,
+        replicas: &[Replica],
+        begin: impl Fn(RaftMachineStorage, NodeConfig, M, Mode) -> Result<Starting<M>>,
+    ) -> Result<()> {
+        let failures = self.start(replicas, begin)?;
+        for (group, error) in &failures {
+            if stored_id(&self.store, *group)?.is_some() {
+                self.nodes.insert_stopped(*group, error);
+            }
+        }
+        first_error(failures)
     }
 
     /// Takes each step of a [start](crate::start) for all replicas, with one sync after it. `begin`
@@ -246,8 +272,9 @@ impl<M: StateMachine> Host<M> {
         for (group, mut node) in take_step(resumed, &mut failures, |node| node.launch()) {
             node.set_waker(self.wakes.waker_of(group));
             node.space.budget = Some(Arc::clone(&self.budget));
-            let permit = &mut node.state.snapshots.permit;
-            permit.set_budget(Arc::clone(&self.budget));
+            let election_ticks = self.config.node.raft.election_tick;
+            node.state.snapshots.permit =
+                SnapshotPermit::new(Arc::clone(&self.budget), election_ticks);
             self.nodes.insert(group, node);
         }
         Ok(failures)

@@ -2,33 +2,54 @@
 
 use std::sync::Arc;
 
-use crate::budget::{Budget, Permit};
+use crate::budget::{Budget, Permit, Ticket};
 
 /// Takes and returns the [`Permit`] of a node. Without a host, the node needs none.
 ///
 /// A snapshot for a follower keeps its permit from its beginning to the end of its transfer.
 /// Otherwise all groups could write their snapshots before any is sent, and fill the disk.
+///
+/// Invariant: the node never has both a ticket and a permit.
 #[derive(Default)]
 pub(crate) struct SnapshotPermit {
     budget: Option<Arc<Budget>>,
+    ticket: Option<Ticket>,
     permit: Option<Permit>,
-    /// The remaining ticks in which a finished snapshot waits for its transfer to begin.
+    /// The remaining ticks for which the node keeps an unused ticket or permit. A follower asks for
+    /// its snapshot only once per heartbeat.
     waiting_ticks: usize,
+    election_ticks: usize,
 }
 
 impl SnapshotPermit {
-    pub(crate) fn set_budget(&mut self, budget: Arc<Budget>) {
-        self.budget = Some(budget);
+    pub(crate) fn new(budget: Arc<Budget>, election_ticks: usize) -> Self {
+        SnapshotPermit {
+            budget: Some(budget),
+            election_ticks,
+            ..SnapshotPermit::default()
+        }
     }
 
-    /// Takes a permit unless the node has one. Returns whether the node may work on a snapshot.
+    /// Takes a permit unless the node has one. Returns whether the node may work on a snapshot. If
+    /// not, it keeps its place in the queue for an election timeout.
     pub(crate) fn take(&mut self) -> bool {
         let Some(budget) = &self.budget else {
             return true;
         };
+        if self.permit.is_some() {
+            return true;
+        }
 
-        if self.permit.is_none() {
-            self.permit = budget.take_permit();
+        let ticket = self.ticket.take().unwrap_or_else(|| budget.take_ticket());
+        match ticket.redeem() {
+            Ok(permit) => {
+                self.permit = Some(permit);
+                self.waiting_ticks = 0;
+            }
+            Err(ticket) => {
+                self.ticket = Some(ticket);
+                self.waiting_ticks = self.election_ticks;
+            }
         }
         self.permit.is_some()
     }
@@ -39,9 +60,10 @@ impl SnapshotPermit {
         self.take()
     }
 
-    /// Keeps the permit after the end of the snapshot that has just begun, for at most `ticks`.
-    pub(crate) fn await_transfer(&mut self, ticks: usize) {
-        self.waiting_ticks = ticks;
+    /// Keeps the permit after the end of the snapshot that has just begun, for at most an election
+    /// timeout.
+    pub(crate) fn await_transfer(&mut self) {
+        self.waiting_ticks = self.election_ticks;
     }
 
     /// Counts a tick in which no job is running.
@@ -49,9 +71,14 @@ impl SnapshotPermit {
         self.waiting_ticks = self.waiting_ticks.saturating_sub(1);
     }
 
-    /// Returns the permit, unless a snapshot waits for its transfer or `is_working`.
+    /// Returns the ticket or permit after the node's wait. It keeps a permit while it `is_working`.
     pub(crate) fn return_if_idle(&mut self, is_working: impl FnOnce() -> bool) {
-        if self.permit.is_some() && self.waiting_ticks == 0 && !is_working() {
+        if self.waiting_ticks > 0 {
+            return;
+        }
+
+        self.ticket = None;
+        if self.permit.is_some() && !is_working() {
             self.permit = None;
         }
     }

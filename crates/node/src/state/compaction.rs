@@ -65,7 +65,7 @@ impl<M: StateMachine> AppliedState<M> {
         }
 
         if self.try_begin_snapshot()? && wanted_by == WantedBy::Follower {
-            self.snapshots.permit.await_transfer(self.election_ticks);
+            self.snapshots.permit.await_transfer();
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ mod service;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Wake, Waker};
@@ -289,6 +290,89 @@ fn group_that_cannot_start_is_reported_and_can_be_destroyed() {
     assert_eq!(count_rows(service.host(1).store()), 0);
 }
 
+#[test]
+fn stop_is_not_reported_after_the_group_has_restarted() {
+    let mut service = Service::new(1, 1);
+    let mut is_locked = true;
+    let new_machine = move |_| match std::mem::take(&mut is_locked) {
+        true => Err("its file is locked".into()),
+        false => Ok(Pairs::default()),
+    };
+    let mut host = Host::open(service.store(1), service.config.clone(), new_machine).unwrap();
+
+    host.restart([0]).unwrap();
+
+    let events = host.handle_readies(drop).unwrap();
+    assert!(events.is_empty(), "{events:?}");
+}
+
+/// A machine in memory, whose restore fails while the flag is set.
+struct Fragile(Arc<AtomicBool>);
+
+impl StateMachine for Fragile {
+    type Output = ();
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        if self.0.load(Ordering::SeqCst) {
+            return Err("as intended".into());
+        }
+        Ok(())
+    }
+}
+
+fn open_fragile(dir: &Path, config: HostConfig, fails: &Arc<AtomicBool>) -> Host<Fragile> {
+    let store = RaftStore::create(dir, options()).unwrap();
+    let fails = Arc::clone(fails);
+    Host::open(store, config, move |_| Ok(Fragile(Arc::clone(&fails)))).unwrap()
+}
+
+#[test]
+fn replica_that_fails_after_its_bootstrap_has_stored_it_is_stopped() {
+    let dir = scratch().unwrap();
+    let fails = Arc::new(AtomicBool::new(true));
+    let mut host = open_fragile(dir.path(), HostConfig::new(CLUSTER), &fails);
+
+    assert_refused(host.bootstrap(0..2, 1, &[1]), Failed, "group 0:");
+    assert_refused(host.node(1), Failed, "Host::restart");
+
+    fails.store(false, Ordering::SeqCst);
+    host.restart([1]).unwrap();
+    host.destroy([0], 1).unwrap();
+    assert_eq!(Vec::from_iter(host.groups()), [1]);
+}
+
+/// All groups want a snapshot in each round, which is four times as many as the host allows.
+#[test]
+fn groups_get_their_snapshots_in_turns() {
+    let dir = scratch().unwrap();
+    let mut host = open_fragile(dir.path(), HostConfig::new(CLUSTER), &Arc::default());
+    host.bootstrap(0..16, 1, &[1]).unwrap();
+
+    for _round in 0..12 {
+        for group in 0..16 {
+            let node = host.node(group).unwrap();
+            node.propose("command").unwrap();
+            node.request_snapshot();
+        }
+        host.tick();
+        host.handle_readies(drop).unwrap();
+    }
+
+    for group in 0..16 {
+        let status = host.get(group).unwrap().status();
+        let age = status.applied_index - status.snapshot_index;
+        assert!(age < 4, "group {group}: {age} rounds");
+    }
+}
+
 /// Each command names the family in which it puts a row. The snapshot of group 1 panics.
 struct Careless {
     group: u64,
@@ -451,11 +535,26 @@ fn refused_calls_change_no_group() {
         "lacks this node",
     );
     assert_refused(host.destroy(0..3, 1), InvalidInput, "is node 11");
-    assert_refused(host.destroy([8], 1), InvalidInput, "no DurableNode");
+    assert_refused(host.destroy([8], 1), InvalidInput, "another driver");
+    assert_refused(host.join([5], 0), InvalidInput, "invalid id");
     assert_refused(host.restart([7]), NotFound, "group 7");
 
     assert_eq!(host.store().groups().unwrap(), [0, 1, 2, 8]);
     assert_eq!(Vec::from_iter(service.open(1).unwrap().groups()), [0, 1, 2]);
+}
+
+#[test]
+fn host_does_not_destroy_a_node_that_runs_beside_it() {
+    let mut service = Service::new(1, 0);
+    let host = service.host(1);
+    let storage = host.store().group(5).unwrap();
+    let config = NodeConfig::new(CLUSTER, 1);
+    let mut lone = DurableNode::bootstrap(storage, config, Pairs::default(), &[1]).unwrap();
+
+    assert_refused(host.destroy([5], 1), InvalidInput, "another driver");
+
+    lone.propose("put key value").unwrap();
+    assert_eq!(lone.handle_readies(drop).unwrap().len(), 1);
 }
 
 #[test]
