@@ -89,7 +89,8 @@ impl DatabaseJournal {
     /// Turns a panic into an error. The application's logger runs inside the database and may
     /// panic; the thread then holds the writing or syncing role, and all others would hang.
     fn catch_panic(&self, run: impl FnOnce() -> Result<()>) -> Result<()> {
-        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.poison_after_panic()))
+        catch_unwind(AssertUnwindSafe(run))
+            .unwrap_or_else(|_| Err(self.db.wal().poison_after_panic()))
     }
 }
 
@@ -127,6 +128,7 @@ impl Journal for DatabaseJournal {
 
             // The disk space was reserved only until the write, whatever its result.
             self.db
+                .space()
                 .release(changes.iter().map(|write| write.disk_bytes).sum());
 
             if written.is_ok() {
@@ -148,7 +150,7 @@ impl Journal for DatabaseJournal {
 
     /// Returns the error with which a poisoned store refuses writes.
     fn refusal(&self) -> Error {
-        self.db.poisoned()
+        self.db.wal().poisoned()
     }
 
     fn now(&self) -> Duration {
@@ -260,7 +262,7 @@ impl GroupCommit {
         };
         self.queue
             .reserve(size)
-            .inspect_err(|_| db.release(disk_bytes))?;
+            .inspect_err(|_| db.space().release(disk_bytes))?;
 
         Ok(Reserved {
             commits: self,
@@ -356,7 +358,7 @@ pub(crate) struct Reserved<'a> {
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         self.commits.queue.release(self.size);
-        self.db.release(self.disk_bytes);
+        self.db.space().release(self.disk_bytes);
     }
 }
 
@@ -373,7 +375,7 @@ impl Reserved<'_> {
         // changes never reaches the journal, so its disk space has to be released here.
         let reserved = ManuallyDrop::new(self);
         if changes.is_none() {
-            reserved.db.release(reserved.disk_bytes);
+            reserved.db.space().release(reserved.disk_bytes);
         }
 
         Request {
@@ -441,12 +443,12 @@ fn reserve_disk_space(db: &Db, demand: Demand) -> Result<u64> {
         // The size of the whole write includes the data, but with less overhead for each row.
         bytes = bytes.max(demand.bytes as u64);
         if demand.is_unchecked {
-            db.admit_unchecked(bulk, bytes);
+            db.space().admit_unchecked(bulk, bytes);
         } else {
-            db.admit(bulk, bytes)?;
+            db.space().admit(bulk, bytes)?;
         }
     } else if bytes > 0 {
-        db.admit_data(bytes);
+        db.space().admit_data(bytes);
     }
 
     if demand.data_bytes < LARGE_DATA_BYTES {
@@ -456,11 +458,11 @@ fn reserve_disk_space(db: &Db, demand: Demand) -> Result<u64> {
     // The caller of an unchecked write has checked only its entries, so large data can still be
     // refused. That write must not wait, however.
     let space_check = if demand.is_unchecked {
-        db.check_admitted()
+        db.space().check_admitted()
     } else {
-        db.wait_until_admitted_fit()
+        db.space().wait_until_admitted_fit()
     };
-    space_check.inspect_err(|_| db.release(bytes))?;
+    space_check.inspect_err(|_| db.space().release(bytes))?;
     Ok(bytes)
 }
 

@@ -1,4 +1,4 @@
-//! The database of a store. The code above sees only [`Db`], and the calls that open one.
+//! The database of a store. The code above sees only [`Db`], its views, and the calls that open one.
 //!
 //! A store either has its *own* database, or uses one column family of a *borrowed* database that
 //! the application has opened. Only an own database has segments, and checks of its files at the
@@ -34,30 +34,30 @@
 //! - [`flushes`] waits for RocksDB's flushes.
 //! - [`records`] reads and encodes raft records.
 //! - [`space`] refuses writes that could fill the disk.
-//! - [`parts`] joins all these.
+//! - [`subsystems`] joins all these.
 //! - [`reclaim`] returns the space of deleted data.
 //! - [`own`] and [`borrowed`] are the two kinds. Each implements the four traits by which the
 //!   modules above leave a decision to it: `WalKeeper`, `Layout`, `BackgroundWork` and `Rewriter`.
-//! - [`door`] has [`Db`].
+//! - [`handle`] has [`Db`].
 //! - [`open`] checks the files or the family, and builds a [`Db`].
 
 mod borrowed;
-mod door;
 mod flushes;
+mod handle;
 mod health;
 mod incarnation;
 pub(crate) mod open;
 mod own;
-mod parts;
 mod reclaim;
 mod records;
 pub(crate) mod rocks;
 mod signals;
 mod space;
+mod subsystems;
 mod wal;
 
-pub(crate) use self::door::reclaimer::Reclaimer;
-pub(crate) use self::door::{Database, Db};
+pub(crate) use self::handle::reclaimer::Reclaimer;
+pub(crate) use self::handle::{Database, Db};
 pub use self::health::scrub::ScrubPosition;
 pub(crate) use self::incarnation::Incarnation;
 #[cfg(feature = "tools")]

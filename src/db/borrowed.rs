@@ -25,19 +25,18 @@ use self::family::OneFamily;
 use crate::config::StoreOptions;
 use crate::db::health::SstHealth;
 use crate::db::health::suspensions::Suspensions;
-use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::families::{Families, ROCKSDB_LOCK_FILE, Setup};
+use crate::db::subsystems::Subsystems;
 use crate::db::wal::Writer;
 use crate::error::Result;
 use crate::files::listing::canonical;
-use crate::files::presence::Presence;
 use crate::format::write_batch::EncodedBatch;
 use crate::format::write_batch::HEADER_LEN;
 
 /// A borrowed database.
 pub(crate) struct Borrowed {
-    pub parts: Parts,
+    pub subsystems: Subsystems,
     pub chain: Arc<WriteChain>,
     _claim: FamilyClaim,
 }
@@ -60,15 +59,21 @@ impl Borrowed {
         let closing = Arc::default();
         let chain = Arc::new(WriteChain::new(&families));
 
-        let design = Design {
-            keeper: chain.clone(),
-            layout: Arc::new(OneFamily::new(&raw, &closing)),
-            background: Box::new(OwnersWork::new(&families)),
-            presence: Presence::of([path.join(ROCKSDB_LOCK_FILE)]),
-            reserve_files: Vec::new(),
-        };
+        let layout = Arc::new(OneFamily::new(&raw, &closing));
+        let background = Box::new(OwnersWork::new(&families));
+        let reserve_files = Vec::new();
+        let mut subsystems = Subsystems::new(
+            raw,
+            closing,
+            chain.clone(),
+            layout,
+            background,
+            reserve_files,
+        );
+        subsystems.presence.watch(path.join(ROCKSDB_LOCK_FILE));
+
         Ok(Borrowed {
-            parts: Parts::new(raw, closing, design),
+            subsystems,
             chain,
             _claim: claim,
         })
@@ -76,7 +81,7 @@ impl Borrowed {
 
     /// Writes all `batches` in order, atomically and without a sync, as the next link of the chain.
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        let Parts { wal, mailbox, .. } = &self.parts;
+        let Subsystems { wal, mailbox, .. } = &self.subsystems;
         let mut writer = wal.lock();
         let _timed = writer.begin()?;
 
@@ -104,7 +109,7 @@ impl Borrowed {
 
     /// Writes `batch` as the next link of the chain. The statistics count `len` bytes.
     fn write_link(&self, writer: &mut Writer<'_>, mut batch: WriteBatch, len: u64) -> Result<()> {
-        let wal = &self.parts.wal;
+        let wal = &self.subsystems.wal;
         self.chain.extend(&mut batch).map_err(|e| wal.fail(e))?;
         writer.write(batch, len)?;
         self.chain.advance();

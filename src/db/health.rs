@@ -65,7 +65,7 @@ pub(crate) struct SstHealth {
 }
 
 impl SstHealth {
-    pub(crate) fn new(
+    pub(in crate::db) fn new(
         families: &Arc<Families>,
         suspensions: Option<Suspensions>,
         is_deferred: bool,
@@ -85,7 +85,7 @@ impl SstHealth {
 
     /// Returns the health of a database that is only read. It neither suspends compactions nor
     /// reports corruption to the application.
-    pub(crate) fn without_reports(families: &Arc<Families>) -> Arc<Self> {
+    pub(in crate::db) fn without_reports(families: &Arc<Families>) -> Arc<Self> {
         let suspensions = None;
         let is_deferred = false;
         let on_corruption = None;
@@ -93,12 +93,12 @@ impl SstHealth {
     }
 
     /// Returns whether the database is open only for reading or for a repair.
-    pub(crate) fn is_for_tools(&self) -> bool {
+    pub(in crate::db) fn is_for_tools(&self) -> bool {
         self.suspensions.is_none()
     }
 
     /// Makes the next open look for corruption in all families.
-    pub(crate) fn check_at_next_open(&self) {
+    pub(in crate::db) fn check_at_next_open(&self) {
         if let Some(suspensions) = &self.suspensions {
             suspensions.create_file();
         }
@@ -107,7 +107,7 @@ impl SstHealth {
     /// Returns whether the SST files of a family must not be compacted: one is known to be corrupt,
     /// or a tool has opened the database. Check this before a manual compaction, which RocksDB runs
     /// even if automatic compactions are off.
-    pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
+    pub(in crate::db) fn is_compaction_suspended(&self, family: &str) -> bool {
         match &self.suspensions {
             // A thread that begins or ends a suspension holds the upgradable lock until it has
             // changed RocksDB's option. Take the same lock to wait for that change.
@@ -133,7 +133,7 @@ impl SstHealth {
     /// Converts RocksDB's error from a read of `family`. If the error is corruption, also suspends
     /// the family's compactions, counts the finding, and notifies the application unless the family
     /// was already known to be corrupt.
-    pub(crate) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
+    pub(in crate::db) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
 
         // RocksDB reports an I/O error for the keys of a missing SST file, but lost data is
@@ -218,7 +218,7 @@ impl SstHealth {
 
     /// Records that the keys in `[low, high)`, or from `low` on, were read without corruption.
     /// Ends the suspension of the family once such reads have covered all its keys in order.
-    pub(crate) fn record_intact(&self, family: &str, low: &[u8], high: Option<&[u8]>) {
+    pub(in crate::db) fn resume_if_intact(&self, family: &str, low: &[u8], high: Option<&[u8]>) {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
@@ -255,7 +255,7 @@ impl SstHealth {
     /// Returns whether all of them are intact now.
     ///
     /// The reclaimer calls this after deleting SST files, which may have included the corrupt file.
-    pub(crate) fn recheck_segments(&self) -> bool {
+    pub(in crate::db) fn recheck_segments(&self) -> bool {
         let mut are_intact = true;
         for SstCorruption { family, .. } in self.corruption() {
             if !has_segments(&family) {
@@ -263,7 +263,7 @@ impl SstHealth {
             }
 
             match self.scrub_family(&family) {
-                Ok(()) => self.record_intact(&family, b"", None),
+                Ok(()) => self.resume_if_intact(&family, b"", None),
                 Err(_) => are_intact = false,
             }
         }
@@ -275,7 +275,7 @@ impl SstHealth {
     ///
     /// A store with earlier corruption opens its database with compactions off, and then calls
     /// this.
-    pub(crate) fn resume_intact(&self) -> Result<()> {
+    pub(in crate::db) fn resume_intact(&self) -> Result<()> {
         for family in self.families.names() {
             match self.scrub_family(family) {
                 Ok(()) => self.set_compactions(family, AutoCompactions::On),
@@ -293,15 +293,23 @@ impl SstHealth {
         Ok(())
     }
 
+    /// Lets new segments leave level 0 although the compactions are deferred, because they could not
+    /// be dropped there. This has no effect on a family whose files overlap.
+    pub(in crate::db) fn allow_trivial_moves(&self) {
+        for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
+            self.set_compactions(family, AutoCompactions::On);
+        }
+    }
+
     /// Starts the deferred compactions of the families without known corruption.
-    pub(crate) fn end_deferral(&self) {
+    pub(in crate::db) fn end_deferral(&self) {
         self.is_deferred.store(false, Ordering::SeqCst);
         self.update_compactions(self.families.names().iter());
     }
 
     /// Pauses or continues the compactions of the application's families. Running ones finish.
     /// Returns whether they were paused before.
-    pub(crate) fn pause_application(&self, is_paused: bool) -> bool {
+    pub(in crate::db) fn pause_application(&self, is_paused: bool) -> bool {
         let was_paused = self.is_application_paused.swap(is_paused, Ordering::SeqCst);
         if was_paused != is_paused {
             let change = if is_paused {
@@ -340,7 +348,7 @@ impl SstHealth {
     /// The result can differ from `desired`: compactions stay off while they wait for disk
     /// space, and can stay on in a family of segments if they are trivial moves, which change the
     /// level of a file without copying it.
-    pub(crate) fn set_compactions(&self, family: &str, desired: AutoCompactions) {
+    pub(in crate::db) fn set_compactions(&self, family: &str, desired: AutoCompactions) {
         let wants_on = desired == AutoCompactions::On;
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
@@ -383,12 +391,12 @@ impl SstHealth {
     /// Returns whether RocksDB's compactions are still off after an open with scarce disk space.
     /// They would fill the disk with copies of entries before the application could compact its
     /// logs.
-    pub(crate) fn defers_compactions(&self) -> bool {
+    pub(in crate::db) fn defers_compactions(&self) -> bool {
         self.is_deferred.load(Ordering::SeqCst)
     }
 
     /// Returns whether RocksDB's compactions of a family wait for disk space, for any reason.
-    pub(crate) fn defers_compactions_of(&self, family: &str) -> bool {
+    pub(in crate::db) fn defers_compactions_of(&self, family: &str) -> bool {
         let is_paused = self.is_application_paused.load(Ordering::SeqCst);
         self.defers_compactions() || (is_paused && !self.families.is_store_family(family))
     }

@@ -44,15 +44,14 @@ use self::stale_wals::StaleWals;
 use self::wal_files::WalFiles;
 use self::writer::SegmentWriter;
 use crate::config::StoreOptions;
-use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::options::compresses_blocks;
 use crate::db::rocks::resources::Resources;
 use crate::db::space::deleter::Deletion;
 use crate::db::space::reserve::ReserveFile;
+use crate::db::subsystems::Subsystems;
 use crate::error::Result;
 use crate::files::lock::Lock;
-use crate::files::presence::Presence;
 use crate::format::write_batch::EncodedBatch;
 
 /// A store's own database.
@@ -60,7 +59,7 @@ use crate::format::write_batch::EncodedBatch;
 /// Invariant: no handle of RocksDB outlives the first four fields. RocksDB has therefore closed
 /// before the last four are dropped, which clean up its files and release the locks.
 pub(crate) struct Own {
-    pub parts: Parts,
+    pub subsystems: Subsystems,
     pub segments: Arc<Segments>,
     pub wal_files: Arc<WalFiles>,
     pub writer: SegmentWriter,
@@ -70,32 +69,14 @@ pub(crate) struct Own {
     pub moved_ssts: AtomicU64,
     /// Whether new SST files of entries get compressed blocks.
     pub compresses_blocks: bool,
-    /// As [`Opened::old_wals`], until the reclaimer starts.
-    old_wals: Mutex<Vec<Deletion>>,
+    /// Descriptors of the WALs that the open has deleted, until the reclaimer starts. The system
+    /// keeps the blocks of an open file, so the slow work of freeing them is left to the background.
+    pub old_wals: Mutex<Vec<Deletion>>,
     _resources: Resources,
     /// The WALs that a close no longer needs after its flush.
     stale_wals: StaleWals,
     /// The corrupt SST files of the states that were replaced, and that a close deletes.
     replaced_states: ReplacedSsts,
-    #[cfg_attr(not(feature = "tools"), expect(dead_code, reason = "only held"))]
-    locks: Locks,
-}
-
-/// The records and files of a database that has just recovered.
-pub(crate) struct Loaded {
-    pub raw: Arc<RawRecords>,
-    pub segments: Arc<Segments>,
-    pub wal_files: Arc<WalFiles>,
-    pub presence: Presence,
-    pub resources: Resources,
-}
-
-/// The files that an open has prepared around the recovery.
-pub(crate) struct Opened {
-    pub reserve_files: Vec<ReserveFile>,
-    /// Descriptors of the WALs that the open has deleted. The system keeps the blocks of an open
-    /// file, so the slow work of freeing them is left to the background.
-    pub old_wals: Vec<Deletion>,
     pub locks: Locks,
 }
 
@@ -109,47 +90,45 @@ pub(crate) struct Locks {
 }
 
 impl Own {
-    pub(crate) fn new(loaded: Loaded, opened: Opened, options: &StoreOptions) -> Self {
-        let Loaded {
-            raw,
-            segments,
-            wal_files,
-            presence,
-            resources,
-        } = loaded;
-        let design = Design {
-            keeper: wal_files.clone(),
-            layout: segments.clone(),
-            background: Box::new(StoreWork(Arc::clone(&raw.families))),
-            presence,
-            reserve_files: opened.reserve_files,
-        };
-        let parts = Parts::new(raw, Arc::default(), design);
+    /// Returns a database that holds no locks yet.
+    pub(crate) fn new(
+        raw: Arc<RawRecords>,
+        segments: Arc<Segments>,
+        wal_files: Arc<WalFiles>,
+        reserve_files: Vec<ReserveFile>,
+        resources: Resources,
+        options: &StoreOptions,
+    ) -> Self {
+        let closing = Arc::default();
+        let keeper = wal_files.clone();
+        let layout = segments.clone();
+        let background = Box::new(StoreWork(Arc::clone(&raw.families)));
+        let subsystems = Subsystems::new(raw, closing, keeper, layout, background, reserve_files);
 
         Own {
-            writer: SegmentWriter::new(&parts, &wal_files, &segments, options),
-            parts,
+            writer: SegmentWriter::new(&subsystems, &wal_files, &segments, options),
+            subsystems,
             segments,
             wal_files,
             dropped_ssts: AtomicU64::new(0),
             moved_ssts: AtomicU64::new(0),
             compresses_blocks: compresses_blocks(options),
-            old_wals: opened.old_wals.into(),
+            old_wals: Mutex::default(),
             _resources: resources,
             stale_wals: StaleWals::default(),
             replaced_states: ReplacedSsts::default(),
-            locks: opened.locks,
+            locks: Locks::default(),
         }
     }
 
     /// Writes all `batches` in order, atomically and without a sync.
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        let Parts {
+        let Subsystems {
             wal,
             flushes,
             space,
             ..
-        } = &self.parts;
+        } = &self.subsystems;
         let switches_before = flushes.switches();
         self.writer.write(&mut wal.lock(), batches)?;
 

@@ -9,7 +9,7 @@
 //! from the SST files and the segment map, so a restart loses no work.
 //!
 //! [`raft_family`] and [`rows`] measure their targets by a scan, and free them by a [`rewrite`]. A
-//! database with segments adds its drops, moves and merges as [`Chores`](round::Chores).
+//! database with segments adds its drops, moves and merges as [`EntryFiles`](round::EntryFiles).
 //!
 //! If a write lacks space, the round also flushes the memtables, and waits until the file system
 //! reports the freed space. Waiting writes count these rounds to know when to give up.

@@ -171,7 +171,7 @@ impl PermanentReservations {
 
 impl Space {
     /// Creates the accounting with empty reservations. [`start`](Self::start) completes it.
-    pub(crate) fn new(
+    pub(in crate::db) fn new(
         sources: Sources<'_>,
         background: Box<dyn BackgroundWork>,
         reserve_files: Vec<ReserveFile>,
@@ -220,7 +220,7 @@ impl Space {
     /// Makes writes of snapshot files obey the admission rule, takes the first measurement, and
     /// creates the reserve files. A reserve file that does not fit only causes a warning. This is
     /// not called if a tool has opened the database.
-    pub(crate) fn start(&self, snapshots: &mut SnapshotDir) -> Result<()> {
+    pub(in crate::db) fn start(&self, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.gate.clone());
         self.gate
             .snapshots
@@ -368,7 +368,7 @@ impl Space {
             return self.gate.check(disk, Purpose::Write(write), bytes).is_ok();
         }
 
-        let permanent = self.measure();
+        let permanent = self.update_reservations();
         self.reserve_for_write(&permanent, write, bytes).is_ok()
     }
 
@@ -407,7 +407,7 @@ impl Space {
 
     /// Checks that the last refused write would fit now. Without such a write, checks that entries
     /// are accepted at all.
-    pub(crate) fn check_health(&self) -> Result<()> {
+    pub(crate) fn check_last_refusal(&self) -> Result<()> {
         let last_refusal = self.permanent.lock().last_refusal;
         let (write, bytes) = last_refusal.unwrap_or((BulkWrite::Entries, 0));
         self.check(write, bytes)
@@ -445,7 +445,7 @@ impl Space {
         };
 
         let _deciding = self.decision_lock.lock();
-        let mut permanent = self.measure();
+        let mut permanent = self.update_reservations();
 
         // Any kind of write may use the window, so a new window needs the largest margin, that of a
         // proposal. If that fails, the write may still fit without a window.
@@ -457,7 +457,7 @@ impl Space {
             decision = self.reserve_for_write(&permanent, write, bytes);
         }
 
-        // `check_health` tests the last refused write again, until some write is really admitted.
+        // `check_last_refusal` tests the last refused write again, until some write is really admitted.
         if decision.is_err() {
             permanent.last_refusal = Some((write, bytes));
         } else if bytes_to_queue > 0 {
@@ -505,14 +505,14 @@ impl Space {
         }
     }
 
-    /// Makes a new [measurement](Self::measure) without keeping its lock.
-    pub(crate) fn refresh(&self) {
-        drop(self.measure());
+    /// Makes a new [measurement](Self::update_reservations) without keeping its lock.
+    pub(in crate::db) fn refresh(&self) {
+        drop(self.update_reservations());
     }
 
     /// Brings the permanent reservations and the inputs of the admission rule up to date, and
     /// closes the window. No other thread can measure until the returned guard is dropped.
-    fn measure(&self) -> FairMutexGuard<'_, PermanentReservations> {
+    fn update_reservations(&self) -> FairMutexGuard<'_, PermanentReservations> {
         let mut permanent = self.permanent.lock();
 
         // The window counts as queued, so its unused part has to be subtracted there too.
@@ -553,7 +553,7 @@ impl Space {
 
     /// Lists the SST files of the entries with their plain sizes. Also stores the size of the
     /// largest in `largest_sst_file`, from which the next measurement derives the margins.
-    pub(crate) fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
+    pub(in crate::db) fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
         let mut files = self.families.plain_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
 
@@ -565,8 +565,8 @@ impl Space {
     /// Measures the disk, and returns whether the store should reclaim space early and avoid other
     /// work. That is so if the reserve file is missing, or if the admission rule would refuse
     /// proposals of the size of one more segment.
-    pub(crate) fn is_scarce(&self) -> bool {
-        let _permanent = self.measure();
+    pub(in crate::db) fn is_scarce(&self) -> bool {
+        let _permanent = self.update_reservations();
         let gate = &self.gate;
 
         // Entries take their size twice: in the WAL and in an SST file. `Purpose::Optional` has the
@@ -579,22 +579,22 @@ impl Space {
     }
 
     /// Returns whether writes that do not fit are refused, and wait for the reclaimer.
-    pub(crate) fn refuses_entries(&self) -> bool {
+    pub(in crate::db) fn refuses_entries(&self) -> bool {
         self.background.can_make_room()
     }
 
     /// Returns the segment size on which the margins were last based.
-    pub(crate) fn segment_bytes(&self) -> u64 {
+    pub(in crate::db) fn segment_bytes(&self) -> u64 {
         self.gate.segment_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the queue of the large deleted files whose space is freed in the background.
-    pub(crate) fn deleter(&self) -> &Deleter {
+    pub(in crate::db) fn deleter(&self) -> &Deleter {
         &self.gate.deleter
     }
 
     /// Deletes the reserve file next to the SST files, unless more than `bytes` are free there.
-    pub(crate) fn release_reserve_for(&self, bytes: u64) -> Result<()> {
+    pub(in crate::db) fn release_reserve_for(&self, bytes: u64) -> Result<()> {
         match self.reserve_files.first() {
             Some(reserve_file) => reserve_file.release_for(bytes),
             None => Ok(()),
@@ -602,7 +602,7 @@ impl Space {
     }
 
     /// Frees the space of deleted files at once, or as soon as their last reader closes them.
-    pub(crate) fn release_deleted_files(&self) {
+    pub(in crate::db) fn release_deleted_files(&self) {
         self.gate.deleter.release();
     }
 
@@ -629,7 +629,7 @@ impl Space {
 
     /// Reserves the space for a compaction, which writes `bytes` to SST files and nothing to the
     /// WAL.
-    pub(crate) fn reserve_for_compaction(
+    pub(in crate::db) fn reserve_for_compaction(
         &self,
         purpose: Purpose,
         bytes: u64,
@@ -641,7 +641,7 @@ impl Space {
     /// Checks that an optional compaction with `bytes` of output cannot cause the refusal of a
     /// proposal. Its output counts twice while it runs: as a reservation, and as the file that it
     /// writes or that probes for a quota.
-    pub(crate) fn check_optional_compaction(&self, bytes: u64) -> Result<()> {
+    pub(in crate::db) fn check_optional_compaction(&self, bytes: u64) -> Result<()> {
         self.refresh();
         let gate = &self.gate;
         let peak_bytes = 2 * bytes + rule::METADATA_BYTES;
@@ -650,7 +650,7 @@ impl Space {
 
     /// Reserves the space for a move of `bytes` of entries. They are written twice: to the WAL, and
     /// by the next flush to an SST file.
-    pub(crate) fn reserve_for_move(
+    pub(in crate::db) fn reserve_for_move(
         &self,
         purpose: Purpose,
         bytes: u64,
@@ -699,7 +699,7 @@ impl Space {
 
     /// Returns whether the reserve file next to the SST files does not have its configured size,
     /// usually for lack of space.
-    pub(crate) fn lacks_reserve_file(&self) -> bool {
+    pub(in crate::db) fn lacks_reserve_file(&self) -> bool {
         // Only `start` sets `gate.snapshots`, and a tool does not call it. Ignore the reserve
         // file in that case, because a tool does not know the configured size.
         let is_started = self.gate.snapshots.get().is_some();
@@ -713,7 +713,7 @@ impl Space {
     /// Creates the missing reserve files that the admission rule accepts. Returns false if an
     /// attempt has failed, for example at a quota. Writes wait meanwhile, because an attempt can
     /// exhaust a quota for a moment.
-    pub(crate) fn restore_reserve_files(&self) -> bool {
+    pub(in crate::db) fn restore_reserve_files(&self) -> bool {
         self.refresh();
 
         let mut has_succeeded = true;

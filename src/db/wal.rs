@@ -97,14 +97,14 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// As [`Wal::check_poison`].
     #[inline]
-    pub(crate) fn begin(&self) -> Result<RunningCall<'a>> {
+    pub(in crate::db) fn begin(&self) -> Result<RunningCall<'a>> {
         self.wal.check_poison()?;
         Ok(self.wal.write_timer.start())
     }
 
     /// Returns an empty batch in the writer's buffer.
     #[inline]
-    pub(crate) fn joiner(&mut self) -> BatchJoiner<'_> {
+    pub(in crate::db) fn joiner(&mut self) -> BatchJoiner<'_> {
         BatchJoiner::new(&mut self.buffer)
     }
 
@@ -115,7 +115,7 @@ impl<'a> Writer<'a> {
     /// Whether the changes reached the disk is unknown; the handle is poisoned. The error can be
     /// corruption: RocksDB fails all writes after a compaction has met a corrupt SST file.
     #[inline]
-    pub(crate) fn write(&mut self, batch: WriteBatch, len: u64) -> Result<()> {
+    pub(in crate::db) fn write(&mut self, batch: WriteBatch, len: u64) -> Result<()> {
         // `batch` is a copy of the buffer. Do not keep the memory of an unusually large write.
         if self.buffer.capacity() > JOIN_CAPACITY_MAX {
             *self.buffer = Vec::new();
@@ -141,7 +141,7 @@ impl<'a> Writer<'a> {
 }
 
 impl Wal {
-    pub(crate) fn new(
+    pub(in crate::db) fn new(
         families: &Arc<Families>,
         health: &Arc<SstHealth>,
         keeper: Arc<dyn WalKeeper>,
@@ -164,7 +164,7 @@ impl Wal {
     }
 
     /// Waits for the exclusive right to write.
-    pub(crate) fn lock(&self) -> Writer<'_> {
+    pub(in crate::db) fn lock(&self) -> Writer<'_> {
         Writer {
             wal: self,
             buffer: self.join_buffer.lock(),
@@ -175,7 +175,7 @@ impl Wal {
     ///
     /// # Errors
     /// As [`Wal::check_poison`] and [`Writer::write`], or the marker cannot be written.
-    pub(crate) fn sync(&self) -> Result<()> {
+    pub(in crate::db) fn sync(&self) -> Result<()> {
         let _syncing = self.syncing.lock();
         self.check_poison()?;
         let _busy = WAL_ACTIVITY.begin_sync();
@@ -205,15 +205,23 @@ impl Wal {
         self.keeper.marker()
     }
 
-    pub(crate) fn written_bytes(&self) -> u64 {
+    /// Makes the next sync fail after RocksDB has accepted its writes.
+    #[cfg(test)]
+    pub(crate) fn break_sync_marker(&self, dir: &std::path::Path) {
+        let policy = crate::config::SyncMarkerPolicy::Strict;
+        let marker = SyncMarker::read_only(dir, policy).unwrap();
+        self.faulty_marker.get_or_init(|| marker);
+    }
+
+    pub(in crate::db) fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn syncs(&self) -> u64 {
+    pub(in crate::db) fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn marker_syncs(&self) -> u64 {
+    pub(in crate::db) fn marker_syncs(&self) -> u64 {
         self.marker().map_or(0, SyncMarker::syncs)
     }
 
@@ -245,7 +253,7 @@ impl Wal {
     /// Poisons the store after `error`, and returns the error for the caller: that of a full disk
     /// if one has caused the first failure, and otherwise `error` itself.
     #[cold]
-    pub(crate) fn fail(&self, error: Error) -> Error {
+    pub(in crate::db) fn fail(&self, error: Error) -> Error {
         self.poison_with(PoisonCause::from(&error));
         if error.is_corruption() {
             // A background compaction has found the corruption, and the error does not name the
@@ -264,12 +272,12 @@ impl Wal {
 
     /// Calls [`fail`](Self::fail) with RocksDB's error in the operation `op`.
     #[cold]
-    pub(crate) fn fail_in(&self, op: RocksOp, error: rocksdb::Error) -> Error {
+    pub(in crate::db) fn fail_in(&self, op: RocksOp, error: rocksdb::Error) -> Error {
         self.fail(self.families.failed(op)(error))
     }
 
     /// Poisons the store after a panic in a write or sync, and returns the error for the caller.
-    pub(crate) fn panicked(&self) -> Error {
+    pub(crate) fn poison_after_panic(&self) -> Error {
         self.poison_with("a write or sync panicked, perhaps in the logger".into());
         self.poison.error()
     }

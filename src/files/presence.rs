@@ -47,16 +47,7 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    /// Watches `paths`. Skips missing files, because a read-only database may have no lock file.
-    pub(crate) fn of(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let mut presence = Presence::default();
-        for path in paths {
-            presence.watch(path);
-        }
-        presence
-    }
-
-    /// Watches one more path, if it exists.
+    /// Watches a path. Skips a missing file, because a read-only database may have no lock file.
     pub(crate) fn watch(&mut self, path: PathBuf) {
         if let Ok(id) = id_of(&path) {
             self.files.push(WatchedFile { path, id });

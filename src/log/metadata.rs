@@ -20,14 +20,17 @@ pub(crate) fn encode(
 ) -> Result<()> {
     let key = keys::metadata(group, name);
     match value {
-        Some(value) => db.put_record(changes, &key, &record::encode_metadata(group, name, value)),
-        None => db.delete_record(changes, &key),
+        Some(value) => {
+            db.records()
+                .put_record(changes, &key, &record::encode_metadata(group, name, value))
+        }
+        None => db.records().delete_record(changes, &key),
     }
 }
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let Some(bytes) = db.record(&keys::metadata(group, name))? else {
+    let Some(bytes) = db.records().record(&keys::metadata(group, name))? else {
         return Ok(None);
     };
     Ok(Some(decode(group, name, &bytes)?.to_vec()))
@@ -45,7 +48,7 @@ pub(crate) fn scan(
     // The first key of the range ends with `prefix`, so that is where the name begins in each key.
     let name_start = range.start.len() - prefix.len();
 
-    db.scan_metadata(&range, |key, bytes| {
+    db.records().scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
         Ok(ControlFlow::Continue(()))

@@ -146,9 +146,9 @@ fn skipped_runs(
     let commands = match depth {
         // The SST files have matched their checksums, so it is enough that the segment map lists
         // every entry.
-        Depth::AfterChecksums if db.lists_entries(group, log.clone()) => {
-            db.verified_commands(group, first_unapplied..log.end)
-        }
+        Depth::AfterChecksums if db.records().lists_entries(group, log.clone()) => db
+            .records()
+            .verified_commands(group, first_unapplied..log.end),
         Depth::Quick => Vec::new(),
         Depth::Full | Depth::AfterChecksums => return Vec::new(),
     };
@@ -312,7 +312,7 @@ fn corrupt_state(
 
 /// Reads and verifies a state record. Returns `None` if the group does not have it.
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
-    let Some(bytes) = db.meta(group, R::META)? else {
+    let Some(bytes) = db.records().meta(group, R::META)? else {
         return Ok(None);
     };
 
@@ -368,19 +368,23 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     };
 
     for meta in Meta::STATES {
-        if db.meta(group, meta)?.is_some() {
+        if db.records().meta(group, meta)?.is_some() {
             return Err(lost_first_index(&keys::meta(group, meta)));
         }
     }
 
     // Both scans must find nothing, so each fails at its first key.
     let group_keys = keys::group_range(group);
-    let _ = db.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
-        Err(lost_first_index(key))
-    })?;
-    let _ = db.scan_stored_entries(group, 0..u64::MAX, |index, _| {
-        Err(lost_first_index(&keys::entry(group, index)))
-    })?;
+    let _ = db
+        .records()
+        .scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
+            Err(lost_first_index(key))
+        })?;
+    let _ = db
+        .records()
+        .scan_stored_entries(group, 0..u64::MAX, |index, _| {
+            Err(lost_first_index(&keys::entry(group, index)))
+        })?;
     Ok(())
 }
 
@@ -467,9 +471,11 @@ impl<'a, F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'a, F> {
         // entry, and resume after that entry if `resolve_term` tolerates the error.
         while self.terms.last() + 1 < end {
             let remaining_indexes = self.terms.last() + 1..end;
-            let result = db.scan_stored_entries(self.group, remaining_indexes, |index, value| {
-                self.visit(index, value)
-            });
+            let result =
+                db.records()
+                    .scan_stored_entries(self.group, remaining_indexes, |index, value| {
+                        self.visit(index, value)
+                    });
             match result {
                 Ok(_) => break,
                 Err(e) if is_unreadable(&e) && self.terms.last() < last_expected => {
@@ -550,7 +556,7 @@ fn is_unreadable(error: &Error) -> bool {
 
 /// Returns the unverified record of an entry, or `None` if it is missing.
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-    let read = db.entry(group, index);
+    let read = db.records().entry(group, index);
     read.map_err(|e| e.located(group, index))
 }
 

@@ -282,7 +282,7 @@ impl ScrubWorker {
 
         // Corruption that the store knows at its open counts as confirmed. The status describes
         // only one of the corrupt families.
-        let known_corruption = db.corrupt_families().pop();
+        let known_corruption = db.health().corruption().pop();
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
@@ -290,7 +290,7 @@ impl ScrubWorker {
         }));
 
         ScrubWorker {
-            seen_findings: db.corruption_findings(),
+            seen_findings: db.health().findings(),
             db,
             snapshots: snapshots.to_owned(),
             next_log,
@@ -324,14 +324,14 @@ impl ScrubWorker {
             // A request always begins a new urgent pass. Corruption that a read has found begins
             // one only if none is running, and no corruption is confirmed yet (invariant 2).
             let has_unconfirmed_finding = !self.has_confirmed_corruption()
-                && self.db.corruption_findings() != self.seen_findings;
+                && self.db.health().findings() != self.seen_findings;
             if is_requested || (has_unconfirmed_finding && !self.is_urgent) {
                 self.begin_urgent_pass();
             } else if !pause.is_zero() {
                 continue;
             }
 
-            if self.db.check_poison().is_err() {
+            if self.db.wal().check_poison().is_err() {
                 // After a failed write, the records may differ from the state in memory, which a
                 // check would mistake for corruption.
                 break;
@@ -352,7 +352,7 @@ impl ScrubWorker {
         self.position = PassPosition::default();
         self.check = None;
         self.is_urgent = true;
-        self.seen_findings = self.db.corruption_findings();
+        self.seen_findings = self.db.health().findings();
     }
 
     /// Reads one step, and returns the pause after it.
@@ -391,7 +391,7 @@ impl ScrubWorker {
                 let is_second_failure = self.record_failure();
                 if !self.has_confirmed_corruption() && !is_second_failure {
                     // Make the second read come from the disk (invariant 1).
-                    forget_cached_pages(self.db.path());
+                    forget_cached_pages(self.db.families().path());
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
@@ -488,17 +488,20 @@ impl ScrubWorker {
     /// Reads one step of the SST files. After the last file, the position is the first group.
     fn read_ssts(&mut self) -> Result<()> {
         let PassPosition { family, key, .. } = self.position.clone();
-        let next = self.db.scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
+        let mut next = self
+            .db
+            .health()
+            .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
 
         // Only a pass that was resumed among the groups waits for a group to be opened.
         self.awaits_group_until = None;
 
         // An urgent pass skips no new keys. It is fast enough to overtake the writes, and it can
         // clear known corruption only if it has read everything.
-        self.position = PassPosition::in_ssts(match next {
-            Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
-            next => next,
-        });
+        if !self.is_urgent {
+            next = next.map(|position| self.skip_new_keys(position));
+        }
+        self.position = PassPosition::in_ssts(next);
         Ok(())
     }
 
@@ -508,7 +511,7 @@ impl ScrubWorker {
     /// Returns `next` if it lies within the horizon, and otherwise the position after that log or
     /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
-        let group = self.db.log_growing_at(&next);
+        let group = self.db.records().log_growing_at(&next.family, &next.key);
 
         // Keep the horizon until the pass enters another log or family.
         let horizon = match self.horizon.take() {
@@ -535,7 +538,7 @@ impl ScrubWorker {
         let last_key = match group {
             Some(group) => recovery::stored_range(&self.db, group)
                 .map(|indexes| keys::entry(group, indexes.end)),
-            None => self.db.last_sst_key(family),
+            None => self.db.families().last_sst_key(family),
         };
         Horizon {
             family: family.to_owned(),
@@ -564,7 +567,8 @@ impl ScrubWorker {
         // the position on. If there is none, skip all remaining SST files.
         let corrupt_families = self
             .db
-            .corrupt_families()
+            .health()
+            .corruption()
             .into_iter()
             .map(|corruption| corruption.family);
         let failed_family = corrupt_families
@@ -626,7 +630,7 @@ impl ScrubWorker {
         let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors(first_log, log_after);
 
-        self.db.corrupt_families().is_empty() && logs.all(|log| log.corruption().is_none())
+        self.db.health().corruption().is_empty() && logs.all(|log| log.corruption().is_none())
     }
 
     /// Tries to save the position. A failure is only logged: at worst, a restart repeats reads.
@@ -660,7 +664,8 @@ mod tests {
             let mut record = vec![0; 1 << (10 + sst % 11)];
             fastrand::Rng::with_seed(sst).fill(&mut record);
             for group in 0..2 {
-                db.put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
+                db.records()
+                    .put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
                     .unwrap();
             }
             db.write(&[changes.finish()]).unwrap();

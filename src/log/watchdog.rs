@@ -26,10 +26,10 @@ const HANGING_CALL: Duration = Duration::from_secs(1);
 type Check = fn(&Db) -> Option<String>;
 
 const CHECKS: [Check; 5] = [
-    |db| hanging_call("sync", db.sync_timer()),
-    |db| hanging_call("write", db.write_timer()),
-    |db| slow_calls("syncs", db.sync_timer()),
-    |db| slow_calls("writes", db.write_timer()),
+    |db| hanging_call("sync", &db.wal().sync_timer),
+    |db| hanging_call("write", &db.wal().write_timer),
+    |db| slow_calls("syncs", &db.wal().sync_timer),
+    |db| slow_calls("writes", &db.wal().write_timer),
     delayed_writes,
 ];
 
@@ -65,7 +65,7 @@ fn watch(db: &Db, stopped: &mpsc::Receiver<()>) {
     while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
         for (check, limit) in &mut checks {
             if let Some(warning) = limit.run(Instant::now(), || check(db)) {
-                log::warn!("{}: {warning}", db.path().display());
+                log::warn!("{}: {warning}", db.families().path().display());
             }
         }
 
@@ -108,7 +108,7 @@ fn slow_calls(calls: &str, timer: &CallTimer) -> Option<String> {
 /// Returns a warning if RocksDB throttles writes. It spreads the delay over many writes, so
 /// [`slow_calls`] may not notice it.
 fn delayed_writes(db: &Db) -> Option<String> {
-    let bytes_per_second = db.delayed_write_rate()?;
+    let bytes_per_second = db.families().delayed_write_rate()?;
     Some(format!(
         "RocksDB limits writes to {} KiB/s, because its compactions or flushes lag; write less, \
          or use a faster disk",

@@ -244,31 +244,44 @@ struct Block {
     compression: u8,
 }
 
+impl Block {
+    /// Reads a block with its trailer through `read(offset, len)`, and verifies its checksum.
+    fn read(
+        handle: BlockHandle,
+        footer: &Footer,
+        read: &mut impl FnMut(u64, u64) -> Option<Vec<u8>>,
+    ) -> Option<Block> {
+        let mut content = read(handle.offset, handle.len.checked_add(TRAILER_LEN)?)?;
+
+        // The checksum covers the content and the compression type, which is the last byte of these.
+        let (checked_bytes, stored_checksum) = content.split_last_chunk()?;
+        let expected = checksum(checked_bytes, footer.salt, handle.offset)?;
+        if expected != u32::from_le_bytes(*stored_checksum) {
+            return None;
+        }
+
+        let compression = *checked_bytes.last()?;
+        content.truncate(handle.len as usize);
+        Some(Block {
+            content,
+            compression,
+        })
+    }
+}
+
 /// Verifies the metaindex, the blocks that it lists, and the partitions of the index. Returns the
 /// contents of the properties block.
 fn verify_meta_blocks(
     footer: &Footer,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
 ) -> std::result::Result<Option<Properties>, Fault> {
-    let mut read_block = |BlockHandle { offset, len }| {
-        let mut content = read(offset, len.checked_add(TRAILER_LEN)?)?;
-        let (checked_bytes, stored_checksum) = content.split_last_chunk()?;
-        if checksum(checked_bytes, footer.salt, offset)? != u32::from_le_bytes(*stored_checksum) {
-            return None;
-        }
+    let mut read_block = |handle| Block::read(handle, footer, &mut read).ok_or(Fault::Block);
 
-        let compression = *checked_bytes.last()?;
-        content.truncate(len as usize);
-        Some(Block {
-            content,
-            compression,
-        })
-    };
-
+    // The trailer of the metaindex ends where the footer begins.
     let len = footer.metaindex_len;
     let offset = footer.offset.checked_sub(len + TRAILER_LEN);
     let offset = offset.ok_or(Fault::Block)?;
-    let metaindex = read_block(BlockHandle { offset, len }).ok_or(Fault::Block)?;
+    let metaindex = read_block(BlockHandle { offset, len })?;
 
     let mut properties = None;
     let mut index = None;
@@ -280,7 +293,7 @@ fn verify_meta_blocks(
         }
 
         let handle = BlockHandle::parse(&mut handle).ok_or(Fault::Block)?;
-        let block = read_block(handle).ok_or(Fault::Block)?;
+        let block = read_block(handle)?;
         if name == b"rocksdb.properties" {
             properties = properties_of(&block.content);
             is_partitioned = has_partitioned_index(&block.content);
@@ -291,7 +304,7 @@ fn verify_meta_blocks(
 
     if is_partitioned && let Some(index) = index {
         for partition in partitions_of(index).ok_or(Fault::Block)? {
-            read_block(partition).ok_or(Fault::Block)?;
+            read_block(partition)?;
         }
     }
     Ok(properties)

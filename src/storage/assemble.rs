@@ -27,11 +27,11 @@ impl RaftStore {
         mut snapshots: SnapshotDir,
         options: StoreOptions,
     ) -> Result<Self> {
-        build_warnings::log_once(db.path());
+        build_warnings::log_once(db.families().path());
 
         // Delete the snapshot files of groups that have no record at all. A corrupt group can be
         // missing from the list although it has records, and keeps its files.
-        let stored_groups = db.groups()?;
+        let stored_groups = db.records().groups()?;
         let is_absent = |group| {
             stored_groups.binary_search(&group).is_err()
                 && recovery::check_absent(&db, group).is_ok()
@@ -57,7 +57,7 @@ impl RaftStore {
             last_write: LastWrite(Some(Arc::clone(&db))),
             reclaimer: Reclaimer::start(Arc::clone(&db))?,
             _close_event: CloseEvent {
-                database: db.path().to_owned(),
+                database: db.families().path().to_owned(),
             },
             db,
             commits: Arc::new(commits),
@@ -113,7 +113,7 @@ mod tests {
 
         // Open the store again step by step, to make its sync marker unwritable before it starts.
         let db = open_or_create(dir, &options).unwrap();
-        db.break_sync_marker(dir);
+        db.wal().break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
         RaftStore::start(db, snapshots, options).unwrap()
     }

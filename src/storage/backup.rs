@@ -48,7 +48,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading
     /// failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
-        self.inner.db.store_id()
+        self.inner.db.records().store_id()
     }
 
     /// Copies the open store to `dir`, which must be missing or empty: the database with the
@@ -107,7 +107,7 @@ impl RaftStore {
         check_destination("backup", dir)?;
 
         create_whole(dir, "backup", |partial| {
-            let database = self.inner.db.path();
+            let database = self.inner.db.families().path();
             let snapshots = self.inner.snapshots.path();
             self.copy_to(partial)
                 .and_then(|()| complete_backup(partial, &Unobserved))
@@ -188,7 +188,7 @@ impl RaftStore {
         // Files that can be hard-linked take no space. Try that with a file that each of the two
         // directories always has.
         let mut copied_bytes = 0;
-        if !can_link(&self.inner.db.path().join("CURRENT"), dir)? {
+        if !can_link(&self.inner.db.families().path().join("CURRENT"), dir)? {
             copied_bytes += usage.log_bytes + usage.application_bytes;
         }
         if !can_link(&self.inner.snapshots.path().join(LOCK_FILE), dir)? {
@@ -197,7 +197,7 @@ impl RaftStore {
 
         // The WALs are copied first, each with its own reservation. Their present size says little:
         // they may still grow, and the files that RocksDB keeps for recycling are not copied.
-        self.inner.db.reserve_for_backup(dir, copied_bytes)
+        self.inner.db.space().reserve_for_backup(dir, copied_bytes)
     }
 
     /// Creates the directory `dir`, and copies the database, the sync marker and the snapshot files
@@ -252,7 +252,7 @@ fn sync_tree(dir: &Path) -> Result<()> {
 
 /// Verifies the logs and snapshots of all groups, and the application's data.
 fn verify(db: &Db, snapshots: &SnapshotDir, progress: &dyn CopyProgress) -> Result<()> {
-    let groups = db.groups_with_any_record()?;
+    let groups = db.records().groups_with_any_record()?;
     let logs = groups
         .iter()
         .filter_map(|group| recovery::stored_range(db, *group));
@@ -265,7 +265,7 @@ fn verify(db: &Db, snapshots: &SnapshotDir, progress: &dyn CopyProgress) -> Resu
     }
 
     progress.begin_checks();
-    db.scrub_application()
+    db.health().scrub_application()
 }
 
 /// Makes an error about corruption in the backup `copy` name the files that it was copied from.
@@ -423,7 +423,7 @@ pub(crate) fn copy_snapshots(from: &Path, dir: &Path, on_copied: OnCopied<'_>) -
 /// directory.
 fn prune_snapshots(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     let mut referenced_files = BTreeSet::new();
-    for group in db.groups_with_any_record()? {
+    for group in db.records().groups_with_any_record()? {
         if let Some(file) = recovery::snapshot_file(db, group)? {
             referenced_files.insert(file.name);
         }

@@ -35,7 +35,7 @@ impl RaftStore {
     /// Waits for the background work that frees disk space after a refused write. This is for tests
     /// whose simulated time runs faster than the store's threads.
     pub fn wait_for_reclaiming(&self) {
-        self.inner.db.wait_for_reclaiming();
+        self.inner.db.space().wait_for_reclaiming();
     }
 
     /// Delays the syncs of all writes that are submitted from now on, until a blocking call such as
@@ -71,7 +71,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
-        self.inner.db.scrub(from, bytes_max)
+        self.inner.db.health().scrub(from, bytes_max)
     }
 }
 

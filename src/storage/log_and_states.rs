@@ -129,7 +129,11 @@ impl RaftMachineStorage {
             return Err(Error(Reason::Unavailable { index, last }));
         }
 
-        self.store.inner.db.entry_bytes(self.group_id(), range)
+        self.store
+            .inner
+            .db
+            .records()
+            .entry_bytes(self.group_id(), range)
     }
 }
 

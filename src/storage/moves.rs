@@ -43,11 +43,12 @@ impl RaftStore {
             return store.check(Provenance::Restored);
         }
 
-        let mut format = format_record::decode_present(db.record(keys::FORMAT)?)?;
+        let mut format = format_record::decode_present(db.records().record(keys::FORMAT)?)?;
         format.confirmed_directory = store.directory;
         let encoded = record::encode_format(&format);
         let mut changes = BatchEncoder::default();
-        db.put_record(&mut changes, keys::FORMAT, &encoded)?;
+        db.records()
+            .put_record(&mut changes, keys::FORMAT, &encoded)?;
 
         let demand = Demand {
             bytes: encoded.len(),
@@ -60,7 +61,10 @@ impl RaftStore {
         reserved.commit(Some(Arc::new(changes.finish())), SyncNeed::Force)?;
 
         store.is_confirmed.store(true, Ordering::Release);
-        log::info!("confirmed the move of the store to {}", db.path().display());
+        log::info!(
+            "confirmed the move of the store to {}",
+            db.families().path().display()
+        );
         self.remove_move_file()
     }
 
@@ -107,7 +111,7 @@ impl RaftStore {
             db.incarnation.provenance(owner) == Provenance::Restored
         };
 
-        let groups = db.groups()?;
+        let groups = db.records().groups()?;
         Ok(!groups.is_empty() && groups.iter().all(is_restored))
     }
 }

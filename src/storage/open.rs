@@ -50,7 +50,7 @@ impl Expected {
             return Ok(());
         }
 
-        for group in db.groups()? {
+        for group in db.records().groups()? {
             if recovery::has_raft_state(db, group)? {
                 let path = path.to_owned();
                 return Err(Error(Reason::StoreExists { path, group, call }));
@@ -231,7 +231,7 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     expected.check(&db, dir, "open")?;
 
     // The database is a subdirectory of the store.
-    let store_dir = db.path().parent().unwrap_or(dir);
+    let store_dir = db.families().path().parent().unwrap_or(dir);
     let default_dir = default_snapshot_dir(store_dir);
     let snapshots = snapshot_dir::open(&db, &options, default_dir)?;
     RaftStore::start(db, snapshots, options)?.confirm_move_by_file()
@@ -292,7 +292,7 @@ fn open_borrowed(
         opened => opened?,
     };
     let db = adoption.db();
-    expected.check(db, &db.path().join(family), "open_with_db")?;
+    expected.check(db, &db.families().path().join(family), "open_with_db")?;
 
     adopt_borrowed(adoption, options, expected)
 }

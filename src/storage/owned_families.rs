@@ -109,7 +109,7 @@ impl RaftMachineStorage {
         names.sort_unstable();
         names.dedup();
 
-        let owners = store.db.family_owners();
+        let owners = &store.db.owners;
         let unshared = owners.claim(self.group_id(), &names, part)?;
         let families = OwnedFamilies {
             storage: self.clone(),
@@ -135,7 +135,7 @@ fn check_claimable(db: &Db, names: &[&str]) -> Result<()> {
     }
 
     for name in names {
-        if !db.application_families().any(|known| known == name) {
+        if !db.families().of_application().any(|known| known == name) {
             let reason = format!(
                 "the column family {name:?} is none of the application; pass it in \
                  StoreOptions::column_families, and do not use open_with_db"
@@ -248,20 +248,20 @@ impl OwnedFamilies {
 
     fn bytes_in(&self, family: &str) -> u64 {
         let Some(prefix) = self.prefix() else {
-            return self.db().family_bytes(family);
+            return self.db().families().family_bytes(family);
         };
         let [start, end] = [prefix.key(&[]), prefix.key(&SHORTEST_OPEN_END)];
-        self.db().range_bytes(family, &start, &end)
+        self.db().families().range_bytes(family, &start, &end)
     }
 
     /// Estimates the number of the group's rows in a family, which take `bytes`.
     fn row_count_in(&self, family: &str, bytes: u64) -> u64 {
-        let all_rows = self.db().row_count(family);
+        let all_rows = self.db().families().row_count(family);
         if !self.is_shared() {
             return all_rows;
         }
 
-        let share = bytes as f64 / self.db().family_bytes(family).max(1) as f64;
+        let share = bytes as f64 / self.db().families().family_bytes(family).max(1) as f64;
         (all_rows as f64 * share) as u64
     }
 
@@ -289,13 +289,13 @@ impl OwnedFamilies {
         if self.is_shared() {
             return Ok(0);
         }
-        self.db().unlinked_sst_bytes(&self.names)
+        self.db().families().unlinked_sst_bytes(&self.names)
     }
 }
 
 impl Drop for OwnedFamilies {
     fn drop(&mut self) {
-        self.db().family_owners().release(self.storage.group_id());
+        self.db().owners.release(self.storage.group_id());
     }
 }
 

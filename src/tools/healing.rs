@@ -315,7 +315,8 @@ pub(super) fn heal(
 
         for (index, bytes) in (index..).zip(&entries.records) {
             supplied_terms.insert(index, term_of(group, index, bytes)?);
-            db.put_by_key(&mut changes, &keys::entry(group, index), bytes)?;
+            db.records()
+                .put_by_key(&mut changes, &keys::entry(group, index), bytes)?;
         }
     }
 
@@ -364,7 +365,7 @@ pub(super) fn replace_corrupt_sst_files(
             continue;
         }
 
-        match db.scrub_family(family) {
+        match db.health().scrub_family(family) {
             Err(e) if e.is_corruption() => old_ssts.push(rewrite::current_ssts(&db, family)?),
             result => result?,
         }
@@ -385,13 +386,13 @@ fn write_all_records_again(db: &Db) -> Result<()> {
 
     let mut copier = RecordCopier::new(db);
     copier.add(keys::FORMAT)?;
-    for group in db.groups_with_any_record()? {
+    for group in db.records().groups_with_any_record()? {
         for meta in Meta::ALL {
             copier.add(&keys::meta(group, meta))?;
         }
 
         let all_metadata = keys::metadata_range(group, b"");
-        db.scan_metadata(&all_metadata, |key, _| {
+        db.records().scan_metadata(&all_metadata, |key, _| {
             copier.add(key).map(ControlFlow::Continue)
         })?;
 
@@ -428,8 +429,10 @@ impl<'a> RecordCopier<'a> {
 
     /// Adds the record of `key` to the batch if the record exists. Writes the batch if it is full.
     fn add(&mut self, key: &[u8]) -> Result<()> {
-        if let Some(value) = self.db.get_by_key(key)? {
-            self.db.put_by_key(&mut self.changes, key, &value)?;
+        if let Some(value) = self.db.records().get_by_key(key)? {
+            self.db
+                .records()
+                .put_by_key(&mut self.changes, key, &value)?;
             self.bytes += value.len();
         }
 

@@ -93,10 +93,13 @@ mod tests {
         for round in 0..rounds {
             write(&|changes| {
                 for key in round..10 {
-                    db.put_by_key(changes, &[key], &[round; 100]).unwrap();
+                    db.records()
+                        .put_by_key(changes, &[key], &[round; 100])
+                        .unwrap();
                 }
-                db.delete_by_key(changes, &[round]).unwrap();
-                db.delete_key_range(changes, &[8 - round / 2], &[9])
+                db.records().delete_by_key(changes, &[round]).unwrap();
+                db.records()
+                    .delete_key_range(changes, &[8 - round / 2], &[9])
                     .unwrap();
             });
             flush(&db).unwrap();
@@ -106,7 +109,7 @@ mod tests {
         let old_ssts = current_ssts(&db, RAFT_COLUMN_FAMILY).unwrap();
         let expected = rows(db.rocks());
         for (key, value) in &expected {
-            write(&|changes| db.put_by_key(changes, key, value).unwrap());
+            write(&|changes| db.records().put_by_key(changes, key, value).unwrap());
         }
         flush(&db).unwrap();
         drop(db);

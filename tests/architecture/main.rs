@@ -39,8 +39,10 @@ const LEVELS: [(&str, &str); 3] = [
 /// The modules of the store's `db`, from the lowest to the highest. The two kinds of databases are
 /// listed in both orders, so neither may import the other.
 const DB_LEVELS: [&str; 2] = [
-    "rocks incarnation signals health wal flushes records space parts reclaim own borrowed door open",
-    "rocks incarnation signals health wal flushes records space parts reclaim borrowed own door open",
+    "rocks incarnation signals health wal flushes records space subsystems reclaim own borrowed \
+     handle open",
+    "rocks incarnation signals health wal flushes records space subsystems reclaim borrowed own \
+     handle open",
 ];
 
 /// A compiled unit of the workspace: a library, a program, a test.

@@ -39,22 +39,29 @@ pub(crate) fn would_compaction_lose_blobs(families: &Families, family: &str) -> 
 /// Does nothing without the space for the copies. The compaction then still frees the blob files
 /// without a live value.
 pub(crate) fn vacate_blob_files(db: &Borrowed, live_bytes: u64) -> Result<()> {
-    let parts = &db.parts;
-    if parts.families.blob_bytes(parts.families.raft_family()) == 0 {
+    let subsystems = &db.subsystems;
+    if subsystems
+        .families
+        .blob_bytes(subsystems.families.raft_family())
+        == 0
+    {
         return Ok(());
     }
 
     // Each copy is in the WAL, and then in a new file too.
     let bytes = live_bytes.saturating_mul(2);
-    let Ok(_reservations) = parts.space.reserve_for_compaction(Purpose::Reclaim, bytes) else {
+    let Ok(_reservations) = subsystems
+        .space
+        .reserve_for_compaction(Purpose::Reclaim, bytes)
+    else {
         return Ok(());
     };
 
     // The scan blocks no write, and brings the values of each step into the caches.
     let mut keys = Vec::new();
     let mut step_bytes = 0;
-    let scan = parts.raw.scan_records(b"", None, |key, value| {
-        if parts.closing.is_cancelled() {
+    let scan = subsystems.raw.scan_records(b"", None, |key, value| {
+        if subsystems.closing.is_cancelled() {
             return Ok(ControlFlow::Break(()));
         }
 
@@ -76,15 +83,17 @@ pub(crate) fn vacate_blob_files(db: &Borrowed, live_bytes: u64) -> Result<()> {
 
 /// Writes the present values of those `keys` that still exist, so no record changes.
 fn write_again(db: &Borrowed, keys: &[Vec<u8>]) -> Result<()> {
-    let parts = &db.parts;
-    let family = parts.families.handle(parts.families.raft_family())?;
+    let subsystems = &db.subsystems;
+    let family = subsystems
+        .families
+        .handle(subsystems.families.raft_family())?;
 
     // Read under the writer's lock, because a write may have replaced or deleted a scanned record.
-    let mut writer = parts.wal.lock();
+    let mut writer = subsystems.wal.lock();
     let timed = writer.begin()?;
     let mut batch = WriteBatch::default();
     for key in keys {
-        if let Some(value) = parts.raw.record(key)? {
+        if let Some(value) = subsystems.raw.record(key)? {
             batch.put_cf(&family, key, value);
         }
     }
@@ -95,7 +104,7 @@ fn write_again(db: &Borrowed, keys: &[Vec<u8>]) -> Result<()> {
     drop(writer);
 
     // The sync of the next append would otherwise have to write all steps.
-    parts.wal.sync()
+    subsystems.wal.sync()
 }
 
 #[cfg(test)]
@@ -121,7 +130,7 @@ mod tests {
 
         write_again(&db, &[b"deleted".to_vec(), b"replaced".to_vec()]).unwrap();
 
-        let record = |key: &[u8]| db.parts.raw.record(key).unwrap();
+        let record = |key: &[u8]| db.subsystems.raw.record(key).unwrap();
         assert_eq!(record(b"deleted"), None);
         assert_eq!(record(b"replaced"), Some(b"new".to_vec()));
         assert_eq!(db.chain.written(), 1);

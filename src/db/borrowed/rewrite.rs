@@ -5,40 +5,40 @@
 
 use super::Borrowed;
 use super::blobs::{vacate_blob_files, would_compaction_lose_blobs};
-use crate::db::parts::Parts;
 use crate::db::reclaim::rewrite::verify;
 use crate::db::reclaim::rewrite::{Rewrite, Rewriter, compact};
 use crate::db::reclaim::rewrite::{log_rewrite, space_for_rewrite};
+use crate::db::subsystems::Subsystems;
 use crate::error::Result;
 
 impl Rewriter for Borrowed {
-    fn parts(&self) -> &Parts {
-        &self.parts
+    fn subsystems(&self) -> &Subsystems {
+        &self.subsystems
     }
 
     fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
-        let parts = &self.parts;
+        let subsystems = &self.subsystems;
         let family = &rewrite.family;
-        parts.wal.check_poison()?;
+        subsystems.wal.check_poison()?;
 
         // A rewrite begins with a flush, which RocksDB stalls while level 0 has too many SST files,
         // unless automatic compactions are off. The store does not know whether the owner has
         // switched them off, so it expects a stall only while a compaction is running.
-        let would_stall =
-            parts.flushes.would_any_flush_wait() && parts.families.sst_stats().is_compacting;
+        let would_stall = subsystems.flushes.would_any_flush_wait()
+            && subsystems.families.sst_stats().is_compacting;
         if would_stall
-            || parts.health.is_compaction_suspended(family)
-            || would_compaction_lose_blobs(&parts.families, family)?
+            || subsystems.health.is_compaction_suspended(family)
+            || would_compaction_lose_blobs(&subsystems.families, family)?
         {
             return Ok(());
         }
 
         let (purpose, bytes) = space_for_rewrite(self, rewrite)?;
-        let _reservations = parts.space.reserve_for_compaction(purpose, bytes)?;
-        if verify(parts, rewrite)? {
+        let _reservations = subsystems.space.reserve_for_compaction(purpose, bytes)?;
+        if verify(subsystems, rewrite)? {
             vacate_blob_files(self, rewrite.live_bytes)?;
-            compact(parts, rewrite);
-            log_rewrite(parts, rewrite);
+            compact(subsystems, rewrite);
+            log_rewrite(subsystems, rewrite);
         }
         Ok(())
     }
@@ -51,6 +51,6 @@ impl Rewriter for Borrowed {
 
     fn segment_bytes(&self) -> u64 {
         // RocksDB by default compacts the family after four flushes anyway.
-        2 * self.parts.families.memtable_bytes_max()
+        2 * self.subsystems.families.memtable_bytes_max()
     }
 }

@@ -111,7 +111,7 @@ impl SstHealth {
                 .extract_if(.., |sst| sst.column_family_name == *family)
                 .collect();
             let next_key = self.scrub_family_from(family, low, family_ssts, &mut step)?;
-            self.record_intact(family, low, next_key.as_deref());
+            self.resume_if_intact(family, low, next_key.as_deref());
 
             if let Some(key) = next_key {
                 let family = family.clone();
@@ -207,7 +207,7 @@ impl SstHealth {
 
     /// Returns an iterator for a long scan of a family, unless the family was dropped. It also
     /// reads the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
-    pub(crate) fn scrub_iterator(&self, family: &str) -> Option<DBRawIterator<'_>> {
+    pub(in crate::db) fn scrub_iterator(&self, family: &str) -> Option<DBRawIterator<'_>> {
         self.scrub_rows_below(family, ScanLength::Long, None)
     }
 

@@ -17,7 +17,7 @@ use crate::config::{SEGMENT_COLUMN_FAMILY, StoreOptions};
 use crate::db::borrowed::Borrowed;
 use crate::db::borrowed::chain::WriteChain;
 use crate::db::borrowed::options as borrowed_options;
-use crate::db::door::{Database, Db};
+use crate::db::handle::{Database, Db, Kind};
 use crate::db::rocks::format_record;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::borrowed_marker;
@@ -70,7 +70,7 @@ impl Adoption {
         let borrowed = Borrowed::new(rocks, column_family, options)?;
         let adoption = Adoption {
             chain: Arc::clone(&borrowed.chain),
-            db: Db::of_borrowed(borrowed),
+            db: Db::new(Kind::Borrowed(borrowed)),
         };
         adoption.check_family(if_missing)?;
         Ok(adoption)
@@ -88,7 +88,7 @@ impl Adoption {
     /// Checks that the family contains a store whose write chain has no gap, or that it is empty
     /// and `if_missing` allows a creation.
     fn check_family(&self, if_missing: IfMissing) -> Result<()> {
-        let Some(record) = self.db.record(keys::FORMAT)? else {
+        let Some(record) = self.db.records().record(keys::FORMAT)? else {
             return self.check_vacant_family(if_missing);
         };
 
@@ -102,20 +102,25 @@ impl Adoption {
         let resume_chain = |key: &[u8], _value: &[u8]| self.chain.resume_from(key);
         let _ = self
             .db
+            .records()
             .scan_records(links.start, Some(links.end), resume_chain)?;
         Ok(())
     }
 
     /// Checks that a family without a format record is empty, and may become a store.
     fn check_vacant_family(&self, if_missing: IfMissing) -> Result<()> {
-        let _ = self.db.scan_records(b"", None, |key, _| {
+        let _ = self.db.records().scan_records(b"", None, |key, _| {
             let found = format!("none, but a key {}", keys::display(key));
             Err(format_record::corrupt("a format record", found))
         })?;
 
         if if_missing == IfMissing::Refuse {
             return Err(Error(Reason::StoreMissing {
-                path: self.db.path().join(self.db.raft_family()),
+                path: self
+                    .db
+                    .families()
+                    .path()
+                    .join(self.db.families().raft_family()),
                 call: "create_with_db",
             }));
         }
@@ -123,7 +128,7 @@ impl Adoption {
     }
 
     fn has_store(&self) -> Result<bool> {
-        Ok(self.db.record(keys::FORMAT)?.is_some())
+        Ok(self.db.records().record(keys::FORMAT)?.is_some())
     }
 
     /// Returns the number of writes that this store's marker in `snapshot_dir` records as synced,
@@ -132,7 +137,7 @@ impl Adoption {
         if !self.has_store()? {
             return Ok(None);
         }
-        borrowed_marker::synced_writes(snapshot_dir, self.db.store_id()?)
+        borrowed_marker::synced_writes(snapshot_dir, self.db.records().store_id()?)
     }
 
     /// Compares the family with the sync marker in `snapshot_dir`.
@@ -164,7 +169,7 @@ impl Adoption {
     pub(crate) fn adopt_family(&self) -> Result<bool> {
         // This check tries a range deletion, so it must wait until the family is known to have no
         // keys of the application.
-        let family = self.db.raft_family();
+        let family = self.db.families().raft_family();
         let is_writable = borrowed_options::check_range_deletion(self.db.rocks(), family)?;
 
         if !self.has_store()? {
@@ -185,14 +190,16 @@ impl Adoption {
             is_renewed: self.has_store()?,
             ..format_record::generate(owns_database)?
         });
-        self.db.put_record(&mut changes, keys::FORMAT, &record)?;
+        self.db
+            .records()
+            .put_record(&mut changes, keys::FORMAT, &record)?;
         self.db.write(&[changes.finish()])?;
         self.db.sync()?;
 
         // Move the id to an SST file. If it were lost with the WAL, the next open would take the
         // marker for that of an earlier store, and miss the loss.
-        let families = &self.db.parts().families;
-        let family = families.handle(self.db.raft_family())?;
+        let families = self.db.families();
+        let family = families.handle(self.db.families().raft_family())?;
         let flushed = families.rocks.flush_cf(&family);
         flushed.map_err(families.failed(RocksOp::SwitchWal))
     }
@@ -200,7 +207,7 @@ impl Adoption {
     /// Makes all later syncs advance the marker in `snapshot_dir`, which the caller has locked. All
     /// writes so far must be synced.
     pub(crate) fn start_marker(&self, snapshot_dir: &Path) -> Result<()> {
-        let store_id = self.db.store_id()?;
+        let store_id = self.db.records().store_id()?;
         if let Some(marker) = borrowed_marker::open(snapshot_dir, store_id, self.chain.written())? {
             self.chain.start_marker(marker);
         }

@@ -20,7 +20,7 @@ use std::time::Instant;
 
 use rocksdb::DB;
 
-use super::assemble::{OpenConditions, OpenMode, Recovered, read_only_db};
+use super::assemble::{OpenMode, Recovered, Start, read_only_db};
 use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
@@ -28,8 +28,8 @@ use super::read_only::{
     self, check_recovery, explain, plan_of, plan_of_checkpoint, plan_of_repair,
 };
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
-use crate::db::door::Db;
-use crate::db::own::{Loaded, Locks, Opened, Own};
+use crate::db::handle::{Db, Kind};
+use crate::db::own::{Locks, Own};
 use crate::db::rocks::format_record;
 use crate::db::rocks::options::{open, open_briefly, writable_options};
 use crate::db::space::deleter::Deletion;
@@ -40,7 +40,7 @@ use crate::files::changes::cut_file;
 use crate::files::changes::{make_dir, remove_file, sync_dir};
 use crate::files::listing::{canonical, files_len};
 use crate::files::lock::Lock;
-use crate::files::paths::{CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE};
+use crate::files::paths::{DATABASE_DIR, LOCK_FILE};
 use crate::files::sync_marker::slot::{MarkerRecord, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
@@ -147,8 +147,8 @@ impl PlannedOpen {
             && self.verify_checksums();
 
         let start = Instant::now();
-        let locks = std::mem::take(&mut self.locks);
-        let own = self.open_with_reserve_files(options, mode, locks)?;
+        let mut own = self.open_with_reserve_files(options, mode)?;
+        own.locks = std::mem::take(&mut self.locks);
         log::info!(
             "the open of {} replayed {} bytes of the WAL and started RocksDB in {:.1?}",
             self.dir.display(),
@@ -167,7 +167,10 @@ impl PlannedOpen {
             own.segments
                 .note_recovered_files(|path| names.contains(&path.file_name()))?;
         }
-        Ok(Db::of_own(own, has_verified_files))
+
+        let mut db = Db::new(Kind::Own(own));
+        db.has_verified_files = has_verified_files;
+        Ok(db)
     }
 
     /// Returns whether all SST files of the entries match their checksums.
@@ -213,9 +216,7 @@ impl PlannedOpen {
         // writes the format record.
         loop {
             // The locks stay in `self`, so that they outlast this database.
-            let no_locks = Locks::default();
-            let db = self.open_with_reserve_files(&strict_options, OpenMode::Store, no_locks)?;
-            drop(db);
+            drop(self.open_with_reserve_files(&strict_options, OpenMode::Store)?);
 
             self.plan = plan_of(&self.dir, &self.wal_dir)?;
             if !self.plan.needs_replay {
@@ -237,17 +238,12 @@ impl PlannedOpen {
         Ok(())
     }
 
-    /// Carries out the plan, and returns the open database, which keeps `locks` until it closes.
+    /// Carries out the plan, and returns the open database.
     ///
     /// A reserve file holds disk space back for an emergency. If the open fails on a full disk, it
     /// deletes the reserve file of that disk and retries. This is the only part of an open that
     /// deals with disk space.
-    fn open_with_reserve_files(
-        &self,
-        options: &StoreOptions,
-        mode: OpenMode,
-        locks: Locks,
-    ) -> Result<Own> {
+    fn open_with_reserve_files(&self, options: &StoreOptions, mode: OpenMode) -> Result<Own> {
         // The reserve files come first, because all later steps may need their space.
         let db_dir = self.dir.join(DATABASE_DIR);
         let wals_len = files_len(&self.wal_dir, "log")?;
@@ -264,61 +260,57 @@ impl PlannedOpen {
             }
         }
 
-        let mut attempt = Attempt::First;
-        let loaded = loop {
-            match self.try_open(options, mode, &forecast, attempt) {
-                Ok(loaded) => break loaded,
-                Err(error) => {
-                    // Closing the old WALs frees their space too.
-                    old_wals.clear();
-                    free_space_after(error, &reserve_files)?;
-                    attempt = Attempt::Retry;
-                }
-            }
+        let mut attempt = self.try_open(&self.plan, options, mode, &forecast, &reserve_files);
+        let own = loop {
+            let error = match attempt {
+                Ok(own) => break own,
+                Err(error) => error,
+            };
+
+            // Closing the old WALs frees their space too.
+            old_wals.clear();
+            free_space_after(error, &reserve_files)?;
+
+            // The forecast was wrong, perhaps because it cannot see a disk quota.
+            let forecast = SpaceForecast::SCARCE;
+            attempt = self
+                .plan_again()
+                .and_then(|plan| self.try_open(&plan, options, mode, &forecast, &reserve_files));
         };
 
-        let opened = Opened {
-            reserve_files,
-            old_wals,
-            locks,
-        };
-        Ok(Own::new(loaded, opened, options))
+        *own.old_wals.lock() = old_wals;
+        Ok(own)
+    }
+
+    /// Makes a new plan after a failed attempt, which has changed the files.
+    fn plan_again(&self) -> Result<Plan> {
+        if self.plan.has_corrupt_entry_files {
+            plan_of_repair(&self.dir, &self.wal_dir)
+        } else {
+            plan_of(&self.dir, &self.wal_dir)
+        }
     }
 
     /// Makes one attempt to change the files and to let RocksDB recover.
     fn try_open(
         &self,
+        plan: &Plan,
         options: &StoreOptions,
         mode: OpenMode,
         forecast: &SpaceForecast,
-        attempt: Attempt,
-    ) -> Result<Loaded> {
-        let dir = &self.dir;
-        let wal_dir = &self.wal_dir;
+        reserve_files: &[ReserveFile],
+    ) -> Result<Own> {
+        let PlannedOpen { dir, wal_dir, .. } = self;
+        let start = Start::choose(dir, mode, forecast.is_sst_space_scarce);
 
-        // Only a lack of space causes a retry. A retry therefore treats space as scarce even
-        // against the prediction, which cannot see a disk quota.
-        let is_retry = attempt == Attempt::Retry;
         let mut options = options.clone();
-        if forecast.is_wal_space_scarce || is_retry {
+        if forecast.is_wal_space_scarce {
             // A WAL that waits to be recycled would keep its space.
             options.recycle_wal = false;
         }
-        let conditions = OpenConditions {
-            mode,
-            was_corrupt: dir.join(CORRUPTION_FILE).exists(),
-            is_scarce: forecast.is_sst_space_scarce || is_retry,
-        };
 
-        // A retry needs a new plan, because the failed attempt has changed the files.
-        let plan = match attempt {
-            Attempt::First => &self.plan,
-            Attempt::Retry if self.plan.has_corrupt_entry_files => &plan_of_repair(dir, wal_dir)?,
-            Attempt::Retry => &plan_of(dir, wal_dir)?,
-        };
-
-        recover_database(dir, wal_dir, plan, &options, conditions)
-            .and_then(|recovered| recovered.load(dir, wal_dir, &options, conditions))
+        recover_database(dir, wal_dir, plan, &options, start)
+            .and_then(|recovered| recovered.load(dir, wal_dir, &options, start, reserve_files))
             .map_err(|error| explain(&dir.join(DATABASE_DIR), wal_dir, error))
     }
 
@@ -350,13 +342,6 @@ impl PlannedOpen {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Attempt {
-    First,
-    /// The last attempt has failed on a full disk, whose reserve file is now deleted.
-    Retry,
-}
-
 /// A prediction of the disks on which the store will be close to refusing writes after its open.
 struct SpaceForecast {
     is_sst_space_scarce: bool,
@@ -364,6 +349,11 @@ struct SpaceForecast {
 }
 
 impl SpaceForecast {
+    const SCARCE: Self = SpaceForecast {
+        is_sst_space_scarce: true,
+        is_wal_space_scarce: true,
+    };
+
     /// Makes the prediction for a database whose WALs have `wals_len` bytes. The first reserve file
     /// is on the disk of the SST files, and the last one on the disk of the WALs.
     fn new(
@@ -418,7 +408,7 @@ fn recover_database(
     wal_dir: &Path,
     plan: &Plan,
     options: &StoreOptions,
-    conditions: OpenConditions,
+    start: Start,
 ) -> Result<Recovered> {
     let db_dir = &dir.join(DATABASE_DIR);
     change_files(dir, plan)?;
@@ -448,7 +438,7 @@ fn recover_database(
         &rocks_options,
         options,
         &families,
-        conditions.compactions(),
+        start.compactions(),
     )?;
     check_recovery(&rocks, plan, dir, wal_dir)?;
 

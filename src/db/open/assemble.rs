@@ -3,27 +3,24 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::config::{
-    COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
-    StoreOptions,
-};
-use crate::db::door::{Database, Db};
+use crate::config::{COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, StoreOptions};
+use crate::db::handle::{Database, Db, Kind};
 use crate::db::health::SstHealth;
 use crate::db::health::suspensions::Suspensions;
-use crate::db::own::Loaded;
+use crate::db::own::Own;
 use crate::db::own::background::StoreWork;
 use crate::db::own::length::WalLength;
 use crate::db::own::segments::Segments;
 use crate::db::own::wal_files::WalFiles;
-use crate::db::parts::{Design, Parts};
 use crate::db::records::raw::RawRecords;
 use crate::db::rocks::families::{Families, ROCKSDB_LOCK_FILE, Setup};
 use crate::db::rocks::options::{AutoCompactions, LEVEL_ZERO_RAFT_SSTS_MAX};
 use crate::db::rocks::resources::Resources;
+use crate::db::space::reserve::ReserveFile;
+use crate::db::subsystems::Subsystems;
 use crate::db::wal::keeper::WalKeeper;
 use crate::error::Result;
-use crate::files::paths::LOCK_FILE;
-use crate::files::presence::Presence;
+use crate::files::paths::{CORRUPTION_FILE, LOCK_FILE};
 use crate::files::sync_marker;
 use crate::files::sync_marker::SyncMarker;
 
@@ -36,21 +33,41 @@ pub(crate) enum OpenMode {
     Tool,
 }
 
-/// The circumstances of a writable open.
-#[derive(Clone, Copy)]
-pub(crate) struct OpenConditions {
-    pub mode: OpenMode,
-    /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
-    pub was_corrupt: bool,
-    /// Whether disk space is scarce, so that RocksDB's compactions are deferred.
-    pub is_scarce: bool,
+/// The case of a writable open, which decides when RocksDB's compactions begin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// RocksDB compacts as soon as it is open.
+    Normal,
+    /// Disk space is scarce, so the compactions are deferred.
+    Scarce,
+    /// The store had a corrupt SST file, so each family is read before its compactions begin.
+    AfterCorruption,
+    /// Each family is read, and its compactions are deferred too.
+    ScarceAfterCorruption,
+    /// Nothing is compacted.
+    Tool,
 }
 
-impl OpenConditions {
+impl Start {
+    /// Chooses the case for the store in `dir`.
+    pub(crate) fn choose(dir: &Path, mode: OpenMode, is_scarce: bool) -> Start {
+        if mode == OpenMode::Tool {
+            return Start::Tool;
+        }
+
+        let was_corrupt = dir.join(CORRUPTION_FILE).exists();
+        match (is_scarce, was_corrupt) {
+            (false, false) => Start::Normal,
+            (true, false) => Start::Scarce,
+            (false, true) => Start::AfterCorruption,
+            (true, true) => Start::ScarceAfterCorruption,
+        }
+    }
+
     /// Returns whether RocksDB may compact as soon as it is open.
     pub(crate) fn compactions(self) -> AutoCompactions {
-        match self.mode {
-            OpenMode::Store if !self.was_corrupt && !self.is_scarce => AutoCompactions::On,
+        match self {
+            Start::Normal => AutoCompactions::On,
             _ => AutoCompactions::Off,
         }
     }
@@ -67,17 +84,15 @@ pub(crate) struct Recovered {
 impl Recovered {
     /// Loads the records of the store in `dir`, whose WALs are in `wal_dir`.
     ///
-    /// In a normal open, this also starts the compactions that are safe under `conditions`. If the
-    /// store had a corrupt SST file, it first reads all families to find the intact ones.
+    /// Also begins the compactions that are safe in this `start`.
     pub(crate) fn load(
         self,
         dir: &Path,
         wal_dir: &Path,
         options: &StoreOptions,
-        conditions: OpenConditions,
-    ) -> Result<Loaded> {
-        let is_normal_open = conditions.mode == OpenMode::Store;
-
+        start: Start,
+        reserve_files: &[ReserveFile],
+    ) -> Result<Own> {
         // The families are flushed in the order of `names`, with the raft family last.
         let mut names = self.families;
         names.sort_by_key(|name| name == RAFT_COLUMN_FAMILY);
@@ -90,50 +105,47 @@ impl Recovered {
         };
         let families = Families::new(Arc::new(self.rocks), RAFT_COLUMN_FAMILY, setup);
 
-        let health = SstHealth::new(
-            &families,
-            is_normal_open.then(|| Suspensions::new(dir)),
-            conditions.is_scarce,
-            options.on_corruption.clone(),
-        );
+        let suspensions = match start {
+            Start::Tool => None,
+            _ => Some(Suspensions::new(dir)),
+        };
+        let is_deferred = matches!(start, Start::Scarce | Start::ScarceAfterCorruption);
+        let on_corruption = options.on_corruption.clone();
+        let health = SstHealth::new(&families, suspensions, is_deferred, on_corruption);
         let raw = RawRecords::new(&families, Arc::clone(&health))?;
         let segments = Arc::new(Segments::load(&raw)?);
 
-        // Even with scarce space, new segments have to leave level 0, or they could not be dropped.
-        // `set_compactions` switches the compactions on only if no files overlap, so that RocksDB
-        // can move the files without copying them.
-        if is_normal_open && conditions.is_scarce && !conditions.was_corrupt {
-            for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
-                health.set_compactions(family, AutoCompactions::On);
-            }
-        }
-        if is_normal_open && conditions.was_corrupt {
-            health.resume_intact()?;
+        match start {
+            Start::Normal | Start::Tool => {}
+            Start::Scarce => health.allow_trivial_moves(),
+            Start::AfterCorruption | Start::ScarceAfterCorruption => health.resume_intact()?,
         }
 
         // Lengthening a WAL in advance makes syncs faster, but takes disk space.
         // `WalLength::default()` never lengthens a WAL.
-        let length = if is_normal_open && !conditions.is_scarce {
-            WalLength::new(options, wal_dir)
-        } else {
-            WalLength::default()
+        let length = match start {
+            Start::Normal | Start::AfterCorruption => WalLength::new(options, wal_dir),
+            Start::Scarce | Start::ScarceAfterCorruption | Start::Tool => WalLength::default(),
         };
         let wal_files = Arc::new(WalFiles::new(&families, wal_dir, self.marker, length));
 
-        // The store is poisoned if one of these paths is deleted or replaced while it is open.
-        let watched_paths = [
-            families.path().join(ROCKSDB_LOCK_FILE),
-            sync_marker::path(dir),
-            dir.join(LOCK_FILE),
-            wal_dir.to_owned(),
-        ];
-        Ok(Loaded {
+        let reserve_files = reserve_files.to_vec();
+        let mut own = Own::new(
             raw,
             segments,
             wal_files,
-            presence: Presence::of(watched_paths),
-            resources: self.resources,
-        })
+            reserve_files,
+            self.resources,
+            options,
+        );
+
+        // The store is poisoned if one of these paths is deleted or replaced while it is open.
+        let presence = &mut own.subsystems.presence;
+        presence.watch(families.path().join(ROCKSDB_LOCK_FILE));
+        presence.watch(sync_marker::path(dir));
+        presence.watch(dir.join(LOCK_FILE));
+        presence.watch(wal_dir.to_owned());
+        Ok(own)
     }
 }
 
@@ -162,14 +174,14 @@ fn load_for_reading(rocks: Database) -> Result<(Arc<RawRecords>, Segments)> {
 /// Wraps a database that is open for reading.
 pub(crate) fn read_only_db(rocks: Database) -> Result<Db> {
     let (raw, segments) = load_for_reading(rocks)?;
-    let design = Design {
-        keeper: Arc::new(UnwrittenWal(Arc::clone(&raw.families))),
-        layout: Arc::new(segments),
-        background: Box::new(StoreWork(Arc::clone(&raw.families))),
-        presence: Presence::default(),
-        reserve_files: Vec::new(),
-    };
-    Ok(Db::of_read_only(Parts::new(raw, Arc::default(), design)))
+    let closing = Arc::default();
+    let keeper = Arc::new(UnwrittenWal(Arc::clone(&raw.families)));
+    let layout = Arc::new(segments);
+    let background = Box::new(StoreWork(Arc::clone(&raw.families)));
+    let reserve_files = Vec::new();
+
+    let subsystems = Subsystems::new(raw, closing, keeper, layout, background, reserve_files);
+    Ok(Db::new(Kind::ReadOnly(subsystems)))
 }
 
 /// Names the groups and indexes in the unreadable SST files of a database that is open for reading.

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::apply::PlannedOpen;
 use super::assemble::OpenMode;
 use crate::config::StoreOptions;
-use crate::db::door::Db;
+use crate::db::handle::Db;
 use crate::db::rocks::format_record;
 use crate::db::rocks::options::{open_briefly, writable_options};
 use crate::error::{Error, Result};

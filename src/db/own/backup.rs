@@ -18,13 +18,13 @@ use crate::rocksdb_files::wals;
 /// marker. The caller has read `synced` before this call, so the marker cannot claim writes
 /// that the copy lacks.
 pub(crate) fn checkpoint(db: &Own, dir: &Path, synced: &slot::MarkerRecord) -> Result<()> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     // This lock keeps the store from dropping or rewriting SST files during the copy.
-    let _no_rewrite = parts.checkpoint_lock.lock();
-    parts.wal.check_poison()?;
+    let _no_rewrite = subsystems.checkpoint_lock.lock();
+    subsystems.wal.check_poison()?;
 
     // RocksDB must neither delete nor recycle a file during the copy.
-    let rocks = &parts.families.rocks;
+    let rocks = &subsystems.families.rocks;
     rocks
         .disable_file_deletions()
         .map_err(Error::rocks(RocksOp::Checkpoint))?;
@@ -34,7 +34,7 @@ pub(crate) fn checkpoint(db: &Own, dir: &Path, synced: &slot::MarkerRecord) -> R
 
     // The backup has the same corrupt SST files, so its open must check them before RocksDB
     // compacts them.
-    if !parts.health.corruption().is_empty() {
+    if !subsystems.health.corruption().is_empty() {
         Suspensions::new(dir).create_file();
     }
     sync_marker::write_new(dir, synced)
@@ -47,8 +47,8 @@ pub(crate) fn checkpoint(db: &Own, dir: &Path, synced: &slot::MarkerRecord) -> R
 /// SST files lack. RocksDB's own checkpoint is unsuitable: it notes the length of each WAL in
 /// advance, and fails if the WAL is shortened when it is closed.
 fn copy_files(db: &Own, to: &Path) -> Result<()> {
-    let parts = &db.parts;
-    let from = parts.families.path();
+    let subsystems = &db.subsystems;
+    let from = subsystems.families.path();
     make_dir(to)?;
 
     // The file CURRENT contains the name of the MANIFEST.
@@ -59,7 +59,7 @@ fn copy_files(db: &Own, to: &Path) -> Result<()> {
     let state = Manifest::current(to)?.state;
 
     // List the WALs under the writer's lock, when all but the newest are complete.
-    let writer = parts.wal.lock();
+    let writer = subsystems.wal.lock();
     let wals = wals::list(&db.wal_files.dir)?;
     drop(writer);
 
@@ -69,7 +69,7 @@ fn copy_files(db: &Own, to: &Path) -> Result<()> {
 
     for (_, wal) in wals.iter().filter(|(number, _)| *number >= state.min_wal) {
         let bytes = wal.metadata().map_or(0, |metadata| metadata.len());
-        let _reservation = parts.space.reserve_for_backup(to, bytes)?;
+        let _reservation = subsystems.space.reserve_for_backup(to, bytes)?;
         copy_into(wal, to)?;
     }
 

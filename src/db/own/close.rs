@@ -24,27 +24,27 @@ use crate::rocksdb_files::wals;
 /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io):
 /// the WALs keep their records.
 pub(crate) fn flush_for_close(db: &Own) -> Result<()> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     let wal_dir = &db.wal_files.dir;
     replace_corrupt_states(db)?;
 
-    let is_cancelled = parts.closing.is_cancelled();
-    if is_cancelled || parts.space.is_scarce() || parts.flushes.would_any_flush_wait() {
+    let is_cancelled = subsystems.closing.is_cancelled();
+    if is_cancelled || subsystems.space.is_scarce() || subsystems.flushes.would_any_flush_wait() {
         return Ok(());
     }
 
-    for family in parts.families.names() {
-        if let Some(handle) = parts.families.rocks.cf_handle(family) {
-            let flushed = parts.families.rocks.flush_cf(&handle);
-            flushed.map_err(parts.families.failed(RocksOp::SwitchWal))?;
+    for family in subsystems.families.names() {
+        if let Some(handle) = subsystems.families.rocks.cf_handle(family) {
+            let flushed = subsystems.families.rocks.flush_cf(&handle);
+            flushed.map_err(subsystems.families.failed(RocksOp::SwitchWal))?;
         }
     }
 
     let is_flushed = |family: &String| {
-        let records = parts
+        let records = subsystems
             .families
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-        let memtables = parts
+        let memtables = subsystems
             .families
             .property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
         records == Some(0) && memtables == Some(0)
@@ -52,11 +52,11 @@ pub(crate) fn flush_for_close(db: &Own) -> Result<()> {
 
     // Old WALs and replaced SST files may be cleaned up after the close only if all records are
     // in SST files, and RocksDB needs no WAL but the newest.
-    let first_live_wal = min_wal_number(&parts.families.rocks)?;
+    let first_live_wal = min_wal_number(&subsystems.families.rocks)?;
     let newest_wal = wals::list(wal_dir)?.pop().map(|(number, _)| number);
-    if parts.families.names().iter().all(is_flushed) && newest_wal == Some(first_live_wal) {
+    if subsystems.families.names().iter().all(is_flushed) && newest_wal == Some(first_live_wal) {
         db.stale_wals.arm(wal_dir, first_live_wal);
-        db.replaced_states.arm(parts.families.path(), wal_dir);
+        db.replaced_states.arm(subsystems.families.path(), wal_dir);
     }
     Ok(())
 }

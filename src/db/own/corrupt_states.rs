@@ -10,10 +10,12 @@ use crate::error::Result;
 /// # Errors
 /// As a write.
 pub(crate) fn replace_corrupt_states(db: &Own) -> Result<()> {
-    let parts = &db.parts;
-    let is_corrupt = parts.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
+    let subsystems = &db.subsystems;
+    let is_corrupt = subsystems
+        .health
+        .is_compaction_suspended(STATE_COLUMN_FAMILY);
     if is_corrupt && db.replaced_states.old_ssts.get().is_none() {
-        let old = fifo::OldSsts::of(&parts.families.rocks, STATE_COLUMN_FAMILY)?;
+        let old = fifo::OldSsts::of(&subsystems.families.rocks, STATE_COLUMN_FAMILY)?;
         write_states_again(db)?;
         db.replaced_states.old_ssts.get_or_init(|| old);
     }
@@ -22,11 +24,11 @@ pub(crate) fn replace_corrupt_states(db: &Own) -> Result<()> {
 
 /// Durably replaces the contents of the family of the states with the copy in memory.
 pub(crate) fn write_states_again(db: &Own) -> Result<()> {
-    let parts = &db.parts;
-    let mut writer = parts.wal.lock();
+    let subsystems = &db.subsystems;
+    let mut writer = subsystems.wal.lock();
     let changes = db.segments.copy_states()?;
     db.writer.write(&mut writer, &[changes.finish()])?;
     drop(writer);
 
-    parts.wal.sync()
+    subsystems.wal.sync()
 }

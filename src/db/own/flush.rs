@@ -20,9 +20,9 @@ use super::switch::WalSwitch;
 use super::wal_files::WalFiles;
 use crate::config::StoreOptions;
 use crate::db::flushes::Flushes;
-use crate::db::parts::Parts;
 use crate::db::rocks::families::Families;
 use crate::db::signals::closing::Closing;
+use crate::db::subsystems::Subsystems;
 use crate::db::wal::{Wal, Writer};
 use crate::error::{Result, RocksOp};
 
@@ -50,15 +50,19 @@ pub(crate) struct Switch {
 }
 
 impl Flusher {
-    pub(crate) fn new(parts: &Parts, files: &Arc<WalFiles>, options: &StoreOptions) -> Self {
+    pub(crate) fn new(
+        subsystems: &Subsystems,
+        files: &Arc<WalFiles>,
+        options: &StoreOptions,
+    ) -> Self {
         Flusher {
-            families: Arc::clone(&parts.families),
-            closing: Arc::clone(&parts.closing),
-            wal: Arc::clone(&parts.wal),
-            flushes: Arc::clone(&parts.flushes),
+            families: Arc::clone(&subsystems.families),
+            closing: Arc::clone(&subsystems.closing),
+            wal: Arc::clone(&subsystems.wal),
+            flushes: Arc::clone(&subsystems.flushes),
             files: Arc::clone(files),
             counts: WalSwitch::new(options),
-            awaited: AwaitedFlush::new(&parts.families),
+            awaited: AwaitedFlush::new(&subsystems.families),
         }
     }
 

@@ -13,9 +13,9 @@ use super::segments::states::Unpack;
 use super::wal_files::WalFiles;
 use crate::config::StoreOptions;
 use crate::db::flushes::Flushes;
-use crate::db::parts::Parts;
 use crate::db::signals::mailbox::Mailbox;
 use crate::db::space::rule::METADATA_BYTES;
+use crate::db::subsystems::Subsystems;
 use crate::db::wal::{Wal, Writer};
 use crate::error::Result;
 use crate::files::free_space::free_bytes;
@@ -38,19 +38,19 @@ pub(crate) struct SegmentWriter {
 
 impl SegmentWriter {
     pub(crate) fn new(
-        parts: &Parts,
+        subsystems: &Subsystems,
         files: &Arc<WalFiles>,
         segments: &Arc<Segments>,
         options: &StoreOptions,
     ) -> Self {
         SegmentWriter {
-            wal: Arc::clone(&parts.wal),
-            flushes: Arc::clone(&parts.flushes),
-            mailbox: Arc::clone(&parts.mailbox),
+            wal: Arc::clone(&subsystems.wal),
+            flushes: Arc::clone(&subsystems.flushes),
+            mailbox: Arc::clone(&subsystems.mailbox),
             files: Arc::clone(files),
             segments: Arc::clone(segments),
             deleted_ranges: Mutex::default(),
-            flusher: Flusher::new(parts, files, options),
+            flusher: Flusher::new(subsystems, files, options),
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::backoff::TICK;
 use super::plan::Load;
-use crate::db::parts::Parts;
+use crate::db::subsystems::Subsystems;
 
 /// The most bytes that a quiet store writes in a tick.
 const QUIET_BYTES_MAX: u64 = 64 << 10;
@@ -18,10 +18,10 @@ pub(super) struct LoadMeter {
 }
 
 impl LoadMeter {
-    pub(super) fn new(parts: &Parts) -> Self {
+    pub(super) fn new(subsystems: &Subsystems) -> Self {
         LoadMeter {
             last_tick: Instant::now(),
-            written_at_last_tick: parts.wal.written_bytes(),
+            written_at_last_tick: subsystems.wal.written_bytes(),
         }
     }
 
@@ -29,11 +29,11 @@ impl LoadMeter {
     ///
     /// The written bytes are compared only once per `TICK`. Only that call can return `Quiet`,
     /// which takes precedence over all other loads.
-    pub(super) fn measure(&mut self, parts: &Parts, space: SpaceState) -> Load {
+    pub(super) fn measure(&mut self, subsystems: &Subsystems, space: SpaceState) -> Load {
         if self.last_tick.elapsed() >= TICK {
             let written_before = self.written_at_last_tick;
             self.last_tick = Instant::now();
-            self.written_at_last_tick = parts.wal.written_bytes();
+            self.written_at_last_tick = subsystems.wal.written_bytes();
             if self.written_at_last_tick - written_before <= QUIET_BYTES_MAX {
                 return Load::Quiet;
             }
@@ -41,7 +41,7 @@ impl LoadMeter {
 
         match space {
             // A store that never refuses entries has no use for the costliest steps.
-            SpaceState::Lacking if parts.space.refuses_entries() => Load::Refused,
+            SpaceState::Lacking if subsystems.space.refuses_entries() => Load::Refused,
             SpaceState::Lacking | SpaceState::Scarce => Load::Urgent,
             SpaceState::Enough => Load::Busy,
         }

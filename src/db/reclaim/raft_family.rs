@@ -45,8 +45,8 @@ impl RaftFamily {
         load: Load,
         failures: &Failures,
     ) -> Option<Target<'a>> {
-        let parts = db.parts();
-        let stats = parts.families.sst_stats();
+        let subsystems = db.subsystems();
+        let stats = subsystems.families.sst_stats();
 
         // Overwritten records cause no event. While a write waits for space, distrust the last
         // measurement if the size of the SST files has changed since.
@@ -58,7 +58,7 @@ impl RaftFamily {
         }
 
         let start = Instant::now();
-        let measurement = scan_usage(parts, parts.families.raft_family(), stats.bytes);
+        let measurement = scan_usage(subsystems, subsystems.families.raft_family(), stats.bytes);
         let pause_factor = match load {
             Load::Urgent | Load::Refused => 1,
             Load::Quiet | Load::Busy => PAUSE_PER_MEASUREMENT,
@@ -71,7 +71,7 @@ impl RaftFamily {
         // The result is useless if a flush or a compaction has changed the files during the scan.
         // If a flush is about to change them, the result serves for this round only.
         self.usage = None;
-        if parts.families.sst_stats().version != stats.version {
+        if subsystems.families.sst_stats().version != stats.version {
             return None;
         }
         if !stats.is_flushing {
@@ -100,18 +100,18 @@ impl RaftFamily {
         let write_awaits_measurement = load == Load::Refused && self.usage.is_none();
         let is_too_early = Instant::now() < self.next_measurement && !write_awaits_measurement;
 
-        let parts = db.parts();
+        let subsystems = db.subsystems();
         may_be_worthwhile
             && !is_too_early
             && failures.is_ready(&guess)
-            && !parts
+            && !subsystems
                 .health
-                .is_compaction_suspended(parts.families.raft_family())
+                .is_compaction_suspended(subsystems.families.raft_family())
     }
 }
 
 fn target(db: &dyn Rewriter, usage: Usage) -> Target<'_> {
-    let family = db.parts().families.raft_family();
+    let family = db.subsystems().families.raft_family();
     let method = Method::RewriteRecords;
     Target {
         candidate: Candidate { usage, method },

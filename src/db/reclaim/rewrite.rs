@@ -12,9 +12,9 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, properties};
 
 use super::plan::Usage;
 use super::stop::cancellable;
-use crate::db::parts::Parts;
 use crate::db::records::live_bytes::scan_live_bytes;
 use crate::db::space::rule::Purpose;
+use crate::db::subsystems::Subsystems;
 use crate::error::Result;
 
 /// A range of SST files to rewrite.
@@ -39,7 +39,7 @@ impl Rewrite {
 
 /// A database whose SST files can be rewritten.
 pub(crate) trait Rewriter {
-    fn parts(&self) -> &Parts;
+    fn subsystems(&self) -> &Subsystems;
 
     /// Compacts SST files and waits for the end. Does nothing if the family is corrupt, or if the
     /// compaction would stall or lose data. RocksDB's C interface reports no result, so the caller
@@ -72,20 +72,20 @@ pub(crate) fn space_for_rewrite(db: &dyn Rewriter, rewrite: &Rewrite) -> Result<
         return Ok((Purpose::Optional, rewrite.live_bytes));
     }
 
-    let parts = db.parts();
-    let mut ssts = parts.families.plain_ssts()?;
+    let subsystems = db.subsystems();
+    let mut ssts = subsystems.families.plain_ssts()?;
     ssts.retain(|sst| sst.column_family_name == rewrite.family);
     let total_bytes = size_of_ssts(&ssts);
-    let linked_bytes = size_of_ssts(ssts.iter().filter(|sst| parts.families.is_linked(sst)));
+    let linked_bytes = size_of_ssts(ssts.iter().filter(|sst| subsystems.families.is_linked(sst)));
 
     // These are RocksDB's snapshots, which readers hold; they are not Raft snapshots.
-    let pinned_readers = parts
+    let pinned_readers = subsystems
         .families
         .property(&rewrite.family, properties::NUM_SNAPSHOTS);
 
     if pinned_readers != Some(0) {
         // RocksDB also copies the deleted records that a reader can still see.
-        let blob_bytes = parts.families.blob_bytes(&rewrite.family);
+        let blob_bytes = subsystems.families.blob_bytes(&rewrite.family);
         Ok((Purpose::Optional, total_bytes + blob_bytes))
     } else if linked_bytes > 0 && total_bytes - linked_bytes <= rewrite.live_bytes {
         // The hard links of backups keep so many inputs that the rewrite frees nothing.
@@ -98,9 +98,9 @@ pub(crate) fn space_for_rewrite(db: &dyn Rewriter, rewrite: &Rewrite) -> Result<
 
 /// Reads the range of a rewrite, and returns whether it may be compacted. That is not so if the
 /// family is gone or suspended, or if a close cancels the read.
-pub(crate) fn verify(parts: &Parts, rewrite: &Rewrite) -> Result<bool> {
+pub(crate) fn verify(subsystems: &Subsystems, rewrite: &Rewrite) -> Result<bool> {
     let family = &rewrite.family;
-    let Some(mut rows) = parts.health.scrub_iterator(family) else {
+    let Some(mut rows) = subsystems.health.scrub_iterator(family) else {
         return Ok(false);
     };
 
@@ -108,22 +108,22 @@ pub(crate) fn verify(parts: &Parts, rewrite: &Rewrite) -> Result<bool> {
     let (low, high) = rewrite.keys.clone().unzip();
     rows.seek(low.as_deref().unwrap_or_default());
     while rows.valid() && (high.is_none() || rows.key() <= high.as_deref()) {
-        if parts.closing.is_cancelled() {
+        if subsystems.closing.is_cancelled() {
             return Ok(false);
         }
         rows.next();
     }
     rows.status()
-        .map_err(|e| parts.health.read_failed(family, e))?;
+        .map_err(|e| subsystems.health.read_failed(family, e))?;
 
     // Another reader may have found corruption in this family meanwhile.
-    Ok(!parts.health.is_compaction_suspended(family))
+    Ok(!subsystems.health.is_compaction_suspended(family))
 }
 
 /// Compacts the range that [`verify`] has just accepted, and waits for the end. RocksDB may first
 /// flush the family. The caller holds the reservation for the output.
-pub(crate) fn compact(parts: &Parts, rewrite: &Rewrite) {
-    let rocks = &parts.families.rocks;
+pub(crate) fn compact(subsystems: &Subsystems, rewrite: &Rewrite) {
+    let rocks = &subsystems.families.rocks;
     let Some(handle) = rocks.cf_handle(&rewrite.family) else {
         return;
     };
@@ -141,8 +141,8 @@ pub(crate) fn compact(parts: &Parts, rewrite: &Rewrite) {
 
 /// Logs a rewrite that was not cancelled. RocksDB reports no result, so the message includes
 /// the new size of the family.
-pub(crate) fn log_rewrite(parts: &Parts, rewrite: &Rewrite) {
-    let is_cancelled = parts.closing.is_cancelled();
+pub(crate) fn log_rewrite(subsystems: &Subsystems, rewrite: &Rewrite) {
+    let is_cancelled = subsystems.closing.is_cancelled();
     if is_cancelled || !log::log_enabled!(log::Level::Debug) {
         return;
     }
@@ -155,17 +155,18 @@ pub(crate) fn log_rewrite(parts: &Parts, rewrite: &Rewrite) {
     log::debug!(
         "{action} column family {family:?} (about {} bytes copied, now {} bytes in files)",
         rewrite.live_bytes,
-        parts.families.file_bytes(family)
+        subsystems.families.file_bytes(family)
     );
 }
 
 /// Reads a family to find out how many of its `sst_bytes` are live. If a close cancels the scan,
 /// all bytes count as live.
-pub(super) fn scan_usage(parts: &Parts, family: &str, sst_bytes: u64) -> Result<Usage> {
+pub(super) fn scan_usage(subsystems: &Subsystems, family: &str, sst_bytes: u64) -> Result<Usage> {
     let mut live_bytes = sst_bytes;
-    cancellable(parts, || {
+    cancellable(subsystems, || {
         // The scan returns an upper bound, which also includes the rows in memtables.
-        let scanned_bytes = scan_live_bytes(&parts.raw, &parts.closing, family, b"", None)?;
+        let scanned_bytes =
+            scan_live_bytes(&subsystems.raw, &subsystems.closing, family, b"", None)?;
         live_bytes = live_bytes.min(scanned_bytes);
         Ok(())
     })?;
@@ -180,9 +181,9 @@ pub(super) fn shrink_family(
     usage: Usage,
     copy_bytes: u64,
 ) -> Result<bool> {
-    let parts = db.parts();
-    cancellable(parts, || {
+    let subsystems = db.subsystems();
+    cancellable(subsystems, || {
         db.rewrite(&Rewrite::of_family(family, copy_bytes))
     })?;
-    Ok(parts.families.file_bytes(family) < usage.live + usage.dead / 2)
+    Ok(subsystems.families.file_bytes(family) < usage.live + usage.dead / 2)
 }

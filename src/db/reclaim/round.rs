@@ -16,9 +16,9 @@ use super::stop::must_finish;
 use super::stop::must_stop;
 use super::target::{Failures, Target};
 use super::tombstones::{Purges, TombstoneCosts};
-use crate::db::parts::Parts;
 use crate::db::signals::closing::sleep_briefly;
 use crate::db::signals::mailbox::Events;
+use crate::db::subsystems::Subsystems;
 use crate::error::Result;
 use crate::files::changes::sync_dir;
 
@@ -31,8 +31,9 @@ const CHECKPOINT_WAIT_MAX: Duration = Duration::from_millis(100);
 /// The time between two measurements of the store's capacity, each of which lists all its files.
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The work that a database adds to the rounds. By default there is none.
-pub(crate) trait Chores<'a> {
+/// The work on the files that only the store writes: the SST files of entries and states, and the
+/// WALs. A borrowed database has no such files.
+pub(crate) trait EntryFiles<'a> {
     /// Writes the records of corrupt SST files again, where they are known. Runs before each round
     /// and before the close.
     fn replace_corrupt_ssts(&self) {}
@@ -50,15 +51,15 @@ pub(crate) trait Chores<'a> {
     fn merge_small_ssts(&mut self) {}
 }
 
-pub(crate) struct NoChores;
+pub(crate) struct NoEntryFiles;
 
-impl Chores<'_> for NoChores {}
+impl EntryFiles<'_> for NoEntryFiles {}
 
 /// The state of the reclaimer's thread.
 pub(crate) struct Rounds<'a, C> {
     db: &'a dyn Rewriter,
-    parts: &'a Parts,
-    chores: C,
+    subsystems: &'a Subsystems,
+    entry_files: C,
     /// The pause before the next round.
     pause: Duration,
     load: LoadMeter,
@@ -71,21 +72,25 @@ pub(crate) struct Rounds<'a, C> {
     capacity_due_at: Instant,
 }
 
-impl<'a, C: Chores<'a>> Rounds<'a, C> {
-    pub(crate) fn new(db: &'a dyn Rewriter, chores: C, tombstones: &'a TombstoneCosts) -> Self {
-        let parts = db.parts();
+impl<'a, C: EntryFiles<'a>> Rounds<'a, C> {
+    pub(crate) fn new(
+        db: &'a dyn Rewriter,
+        entry_files: C,
+        tombstones: &'a TombstoneCosts,
+    ) -> Self {
+        let subsystems = db.subsystems();
         Rounds {
             db,
-            parts,
-            chores,
+            subsystems,
+            entry_files,
             pause: Duration::ZERO,
-            load: LoadMeter::new(parts),
+            load: LoadMeter::new(subsystems),
             failures: Failures::default(),
             raft_family: RaftFamily::new(),
             rows: RowMeasurements::default(),
             purges: Purges::new(tombstones),
             recheck: CorruptionRecheck::default(),
-            after_full_disk: AfterFullDisk::new(parts),
+            after_full_disk: AfterFullDisk::new(subsystems),
             capacity_due_at: Instant::now(),
         }
     }
@@ -93,8 +98,8 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
     /// Runs rounds until the store is closed or poisoned.
     pub(crate) fn run(mut self) {
         loop {
-            let events = self.parts.mailbox.take(self.pause, TICK);
-            if self.parts.wal.check_poison().is_err() {
+            let events = self.subsystems.mailbox.take(self.pause, TICK);
+            if self.subsystems.wal.check_poison().is_err() {
                 return;
             }
 
@@ -105,7 +110,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
                 self.after_full_disk.retry_soon();
             }
 
-            self.chores.replace_corrupt_ssts();
+            self.entry_files.replace_corrupt_ssts();
             if events.closed {
                 return self.finish(events);
             }
@@ -114,83 +119,89 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
     }
 
     fn run_round(&mut self, events: Events) {
-        let parts = self.parts;
-        let space = match parts.space.is_scarce() {
-            _ if events.lacks_space => SpaceState::Lacking,
-            true => SpaceState::Scarce,
-            false => SpaceState::Enough,
-        };
-        if space != SpaceState::Enough {
-            parts.space.release_deleted_files();
-        }
-
-        let load = self.load.measure(parts, space);
-        parts.space.plan_application_compactions();
-        if space == SpaceState::Lacking {
-            self.reclaim_for_refused_write(load);
-            parts.mailbox.count_round_for_space();
+        let subsystems = self.subsystems;
+        let is_scarce = subsystems.space.is_scarce();
+        if events.lacks_space {
+            self.reclaim_for_refused_write();
+        } else if is_scarce {
+            subsystems.space.release_deleted_files();
+            self.reclaim_as_usual(SpaceState::Scarce);
         } else {
-            self.reclaim(load);
-            self.chores.merge_small_ssts();
-            self.purges.purge_if_due(self.db);
+            self.reclaim_as_usual(SpaceState::Enough);
         }
 
-        self.recheck.read_if_due(parts);
-        self.after_full_disk.resume(parts);
+        self.recheck.read_if_due(subsystems);
+        self.after_full_disk.resume(subsystems);
 
-        if parts.space.is_recent_in_use() && Instant::now() >= self.capacity_due_at {
-            parts.space.update_capacity();
+        if subsystems.space.is_recent_in_use() && Instant::now() >= self.capacity_due_at {
+            subsystems.space.update_capacity();
             self.capacity_due_at = Instant::now() + CAPACITY_INTERVAL;
         }
     }
 
+    /// Frees the space that is worth its cost under the present load, and merges small SST files.
+    fn reclaim_as_usual(&mut self, space: SpaceState) {
+        let load = self.load.measure(self.subsystems, space);
+        self.subsystems.space.plan_application_compactions();
+
+        self.reclaim(load);
+        self.entry_files.merge_small_ssts();
+        self.purges.purge_if_due(self.db);
+    }
+
     /// Frees as much space as possible for a write that does not fit.
-    fn reclaim_for_refused_write(&mut self, load: Load) {
+    fn reclaim_for_refused_write(&mut self) {
+        let subsystems = self.subsystems;
+        subsystems.space.release_deleted_files();
+        let load = self.load.measure(subsystems, SpaceState::Lacking);
+        subsystems.space.plan_application_compactions();
+
         self.failures.retry_named_soon();
-        if let Err(e) = self.chores.shrink_wals() {
+        if let Err(e) = self.entry_files.shrink_wals() {
             log::warn!("cannot flush the memtables: {e}");
         }
         self.reclaim_all(load);
+        subsystems.mailbox.count_round_for_space();
     }
 
     /// Does the work that a close has to wait for. After a full disk, reclaims space and tries to
     /// restore the reserve files. Otherwise only merges small SST files, and only if a flush has
     /// added files since the last round.
     fn finish(mut self, events: Events) {
-        if must_finish(self.parts) {
+        if must_finish(self.subsystems) {
             // This is the last chance, so ignore all back-offs and the pause between measurements.
             self.failures = Failures::default();
             self.raft_family.end_pause();
 
             self.reclaim_all(Load::Urgent);
-            self.parts.space.restore_reserve_files();
+            self.subsystems.space.restore_reserve_files();
         } else if events.flushed {
-            self.chores.merge_small_ssts();
+            self.entry_files.merge_small_ssts();
         }
     }
 
     /// Carries out the plan, and waits until the file system shows the result.
     fn reclaim_all(&mut self, load: Load) {
-        let parts = self.parts;
+        let subsystems = self.subsystems;
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(TICK.as_micros() as u64);
 
         // Wait for RocksDB, because a new SST file cannot be dropped until it has left level 0.
         // Ignore a timeout, which a long compaction of the application's families can cause.
-        let _ = parts.families.rocks.wait_for_compact(&wait);
-        parts.space.plan_application_compactions();
+        let _ = subsystems.families.rocks.wait_for_compact(&wait);
+        subsystems.space.plan_application_compactions();
 
         if self.reclaim(load) {
             // RocksDB deletes the inputs of a compaction only after it has reported its end.
-            let _ = parts.families.rocks.wait_for_compact(&wait);
+            let _ = subsystems.families.rocks.wait_for_compact(&wait);
         }
 
-        parts.space.release_deleted_files();
+        subsystems.space.release_deleted_files();
         // Some file systems release the space of deleted files only at a sync of the directory.
-        if let Err(e) = sync_dir(parts.families.path()) {
+        if let Err(e) = sync_dir(subsystems.families.path()) {
             log::warn!("{e}");
         }
-        parts.space.refresh();
+        subsystems.space.refresh();
     }
 
     /// Carries out the plan for the SST files that exist now. Returns whether a step had an effect.
@@ -217,7 +228,10 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
 
             // End the round if a backup holds the lock for long, because the measurements of the
             // targets would be out of date afterwards.
-            let Some(no_checkpoint) = self.parts.checkpoint_lock.try_lock_for(CHECKPOINT_WAIT_MAX)
+            let Some(no_checkpoint) = self
+                .subsystems
+                .checkpoint_lock
+                .try_lock_for(CHECKPOINT_WAIT_MAX)
             else {
                 break;
             };
@@ -240,7 +254,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
     /// the next round, in proportion to the time that the listing of the entries' SST files took.
     fn list_targets(&mut self, load: Load) -> Result<Vec<Target<'a>>> {
         let start = Instant::now();
-        let mut targets = self.chores.entry_targets()?;
+        let mut targets = self.entry_files.entry_targets()?;
         self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(ROUND_PAUSE_MIN, TICK);
 
         targets.extend(self.rows.targets(self.db));
@@ -256,7 +270,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
         let candidates: Vec<_> = targets.iter().map(|target| target.candidate).collect();
 
         let position = plan::next_step(&candidates, load, self.db.segment_bytes())?;
-        if must_stop(self.parts) {
+        if must_stop(self.subsystems) {
             return None;
         }
         Some(targets.remove(position))
@@ -271,7 +285,7 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
                 Method::RewriteRecords | Method::RewriteApplication
             )
         });
-        targets.extend(self.chores.entry_targets()?);
+        targets.extend(self.entry_files.entry_targets()?);
         Ok(())
     }
 
@@ -279,13 +293,14 @@ impl<'a, C: Chores<'a>> Rounds<'a, C> {
     /// large compaction of a log do not overflow its queue. If space is needed, the deleter frees
     /// its files at once instead.
     fn wait_for_deleter(&self, load: Load) {
-        let space = &self.parts.space;
+        let space = &self.subsystems.space;
         let start = Instant::now();
         if load == Load::Refused || space.is_scarce() {
             space.release_deleted_files();
         }
 
-        while space.deleter().has_backlog() && !must_stop(self.parts) && start.elapsed() < TICK {
+        while space.deleter().has_backlog() && !must_stop(self.subsystems) && start.elapsed() < TICK
+        {
             sleep_briefly();
         }
     }

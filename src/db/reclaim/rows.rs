@@ -8,8 +8,8 @@ use rocksdb::WaitForCompactOptions;
 use super::plan::{Candidate, Method, Usage};
 use super::rewrite::{Rewrite, Rewriter, scan_usage, shrink_family};
 use super::target::Target;
-use crate::db::parts::Parts;
 use crate::db::records::live_bytes::scan_live_bytes;
+use crate::db::subsystems::Subsystems;
 use crate::error::{ErrorKind, Result};
 
 /// The longest time that a rewrite waits for RocksDB's compactions to release their reserved space.
@@ -46,25 +46,25 @@ impl RowMeasurements {
     /// A measurement reads all live data. It is therefore kept, and repeated only when the size of
     /// the family's SST files has changed.
     pub(super) fn targets<'a>(&mut self, db: &'a dyn Rewriter) -> Vec<Target<'a>> {
-        let parts = db.parts();
+        let subsystems = db.subsystems();
         let mut targets = Vec::new();
-        for family in parts.families.of_application() {
+        for family in subsystems.families.of_application() {
             // Do not measure while the application runs a rewrite, which holds the checkpoint lock.
             // The scan would keep the replaced SST files on the disk.
-            let Some(_no_rewrite) = parts.checkpoint_lock.try_lock() else {
+            let Some(_no_rewrite) = subsystems.checkpoint_lock.try_lock() else {
                 break;
             };
 
-            let needs_space = parts.health.defers_compactions_of(family)
-                || (parts.space.is_scarce() && !parts.space.is_compacting_application());
-            if !needs_space || parts.health.is_compaction_suspended(family) {
+            let needs_space = subsystems.health.defers_compactions_of(family)
+                || (subsystems.space.is_scarce() && !subsystems.space.is_compacting_application());
+            if !needs_space || subsystems.health.is_compaction_suspended(family) {
                 continue;
             }
 
-            let bytes = parts.families.file_bytes(family);
+            let bytes = subsystems.families.file_bytes(family);
             let rows = match self.0.get(family) {
                 Some(rows) if rows.usage.total() == bytes => *rows,
-                _ => scan_rows(parts, family, bytes).unwrap_or_else(|e| {
+                _ => scan_rows(subsystems, family, bytes).unwrap_or_else(|e| {
                     log::warn!("cannot measure the deleted data of {family:?}: {e}");
                     RowUsage::all_live(bytes)
                 }),
@@ -90,11 +90,11 @@ impl RowMeasurements {
 ///
 /// A scan sees the *raw* rows, without their compression. It therefore finds the live share of
 /// the raw bytes, and the same share of `sst_bytes` counts as live.
-fn scan_rows(parts: &Parts, family: &str, sst_bytes: u64) -> Result<RowUsage> {
-    let families = &parts.families;
+fn scan_rows(subsystems: &Subsystems, family: &str, sst_bytes: u64) -> Result<RowUsage> {
+    let families = &subsystems.families;
     // Use the size of the files if the raw size is unknown, or compression has saved nothing.
     let raw_bytes = families.raw_sst_bytes(family).unwrap_or(0).max(sst_bytes);
-    let raw_live_bytes = scan_usage(parts, family, raw_bytes)?.live;
+    let raw_live_bytes = scan_usage(subsystems, family, raw_bytes)?.live;
 
     let live_share = raw_live_bytes as f64 / raw_bytes.max(1) as f64;
     Ok(RowUsage {
@@ -106,14 +106,14 @@ fn scan_rows(parts: &Parts, family: &str, sst_bytes: u64) -> Result<RowUsage> {
 /// Compacts all SST files of a family of the application, and waits for the end. If the output
 /// does not fit, waits for RocksDB's running compactions and tries once more.
 pub(crate) fn compact_application(db: &dyn Rewriter, family: &str) -> Result<()> {
-    let parts = db.parts();
+    let subsystems = db.subsystems();
 
     // The scan counts the rows without their compression, so their files can be smaller.
-    let raw_bytes = scan_live_bytes(&parts.raw, &parts.closing, family, b"", None)?;
-    let live_bytes = raw_bytes.min(parts.families.family_bytes(family));
+    let raw_bytes = scan_live_bytes(&subsystems.raw, &subsystems.closing, family, b"", None)?;
+    let live_bytes = raw_bytes.min(subsystems.families.family_bytes(family));
 
-    parts.flushes.wait_until_flushable();
-    let _no_checkpoint = parts.checkpoint_lock.lock();
+    subsystems.flushes.wait_until_flushable();
+    let _no_checkpoint = subsystems.checkpoint_lock.lock();
     let rewrite = Rewrite::of_family(family, live_bytes);
     match db.rewrite(&rewrite) {
         Err(error) if error.kind() == ErrorKind::StorageFull => {}
@@ -124,7 +124,7 @@ pub(crate) fn compact_application(db: &dyn Rewriter, family: &str) -> Result<()>
     // again. A timeout needs no handling: the second attempt then reports the lack of space.
     let mut wait = WaitForCompactOptions::default();
     wait.set_timeout(COMPACTION_WAIT_MAX.as_micros() as u64);
-    let _ = parts.families.rocks.wait_for_compact(&wait);
-    parts.space.plan_application_compactions();
+    let _ = subsystems.families.rocks.wait_for_compact(&wait);
+    subsystems.space.plan_application_compactions();
     db.rewrite(&rewrite)
 }

@@ -77,22 +77,22 @@ impl<'a> Purges<'a> {
     /// proposals, which need the most free space, are accepted. The next one waits for at least as
     /// long as this one took.
     pub(super) fn purge_if_due(&mut self, db: &dyn Rewriter) {
-        let parts = db.parts();
+        let subsystems = db.subsystems();
         let proposal_bytes = 0;
         let accepts_proposals = || {
-            parts
+            subsystems
                 .space
                 .would_accept(BulkWrite::Proposal, proposal_bytes)
         };
         let start = Instant::now();
 
         if start >= self.next_purge
-            && let Some(family) = self.costs.due_family(&parts.families)
+            && let Some(family) = self.costs.due_family(&subsystems.families)
             && accepts_proposals()
-            && let Some(_no_checkpoint) = parts.checkpoint_lock.try_lock()
+            && let Some(_no_checkpoint) = subsystems.checkpoint_lock.try_lock()
         {
-            let rewrite = Rewrite::of_family(family, parts.families.family_bytes(family));
-            if let Err(e) = cancellable(parts, || db.rewrite(&rewrite)) {
+            let rewrite = Rewrite::of_family(family, subsystems.families.family_bytes(family));
+            if let Err(e) = cancellable(subsystems, || db.rewrite(&rewrite)) {
                 log::warn!("cannot remove the tombstones of {family:?}: {e}");
             }
 

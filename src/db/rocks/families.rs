@@ -52,7 +52,7 @@ pub(crate) struct Setup {
 
 impl Setup {
     /// Describes a database of which the store knows only one family, with RocksDB's defaults.
-    pub(crate) fn of_one_family(name: &str) -> Self {
+    pub(in crate::db) fn of_one_family(name: &str) -> Self {
         Setup {
             names: vec![name.to_owned()],
             store_families: &[],
@@ -65,12 +65,12 @@ impl Setup {
 
 /// The open database with its column families. This type measures them, and changes no record.
 pub(crate) struct Families {
-    pub(crate) rocks: Arc<DB>,
+    pub(in crate::db) rocks: Arc<DB>,
     /// The family of the snapshots, the metadata and the entries outside the segments.
-    pub(crate) raft_family: String,
+    pub(in crate::db) raft_family: String,
     setup: Setup,
     /// The size of the last write to the active memtables; see [`Families::uncounted_bytes`].
-    pub(crate) last_write_bytes: AtomicU64,
+    pub(in crate::db) last_write_bytes: AtomicU64,
     plain_sizes: PlainSizes,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct SstStats {
 }
 
 impl Families {
-    pub(crate) fn new(rocks: Arc<DB>, raft_family: &str, setup: Setup) -> Arc<Self> {
+    pub(in crate::db) fn new(rocks: Arc<DB>, raft_family: &str, setup: Setup) -> Arc<Self> {
         Arc::new(Families {
             rocks,
             raft_family: raft_family.to_owned(),
@@ -100,29 +100,29 @@ impl Families {
     }
 
     /// Returns the families whose options the store has chosen or checked.
-    pub(crate) fn names(&self) -> &[String] {
+    pub(in crate::db) fn names(&self) -> &[String] {
         &self.setup.names
     }
 
     /// Returns whether a family is one of [`names`](Self::names). Any other can have timestamps, or
     /// another order of its keys.
-    pub(crate) fn has_known_options(&self, family: &str) -> bool {
+    pub(in crate::db) fn has_known_options(&self, family: &str) -> bool {
         self.names().iter().any(|name| name == family)
     }
 
     /// Returns whether a family holds the store's raft records, as opposed to rows of the
     /// application.
-    pub(crate) fn is_store_family(&self, family: &str) -> bool {
+    pub(in crate::db) fn is_store_family(&self, family: &str) -> bool {
         family == self.raft_family || self.setup.store_families.contains(&family)
     }
 
     /// Returns the size at which the memtables are flushed.
-    pub(crate) fn memtable_bytes_max(&self) -> u64 {
+    pub(in crate::db) fn memtable_bytes_max(&self) -> u64 {
         self.setup.memtable_bytes
     }
 
     /// Returns the number of SST files in level 0 at which a family delays writes.
-    pub(crate) fn level_zero_ssts_max(&self, family: &str) -> u64 {
+    pub(in crate::db) fn level_zero_ssts_max(&self, family: &str) -> u64 {
         if self.is_store_family(family) {
             self.setup.store_level_zero_ssts_max
         } else {
@@ -149,7 +149,7 @@ impl Families {
 
     /// Returns the handle of a family of raft records. Its type depends on the feature
     /// `multi-threaded-cf` of `rocksdb`.
-    pub(crate) fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
+    pub(in crate::db) fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.rocks.cf_handle(family);
         handle.ok_or_else(|| {
             Error(Reason::InvalidArgument {
@@ -161,12 +161,12 @@ impl Families {
 
     /// Returns a function for `map_err` that converts RocksDB's error in the operation `op`.
     /// Corruption becomes [`Reason::Corruption`].
-    pub(crate) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
+    pub(in crate::db) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
         database_error(op, self.rocks.path())
     }
 
     /// Returns a numeric property of a family, or `None` if RocksDB cannot report it.
-    pub(crate) fn property(&self, family: &str, name: &PropName) -> Option<u64> {
+    pub(in crate::db) fn property(&self, family: &str, name: &PropName) -> Option<u64> {
         let handle = self.rocks.cf_handle(family)?;
         self.rocks.property_int_value_cf(&handle, name).ok()?
     }
@@ -178,7 +178,7 @@ impl Families {
     }
 
     /// Reads the present state of the SST files. A property that RocksDB cannot report counts as 0.
-    pub(crate) fn sst_stats(&self) -> SstStats {
+    pub(in crate::db) fn sst_stats(&self) -> SstStats {
         let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
         let level_zero_ssts =
             |family: &String| self.property(family, &properties::num_files_at_level(0));
@@ -206,7 +206,7 @@ impl Families {
     /// Once a write has filled a memtable, RocksDB 11.8 does not count the rest of that write until
     /// the memtable becomes immutable (`MemTable::UpdateFlushState`). Each write of the store
     /// begins at least half a memtable below RocksDB's limit, so that much of it is always counted.
-    pub(crate) fn uncounted_bytes(&self) -> u64 {
+    pub(in crate::db) fn uncounted_bytes(&self) -> u64 {
         let last_write_bytes = self.last_write_bytes.load(Ordering::SeqCst);
         last_write_bytes.saturating_sub(self.memtable_bytes_max() / 2)
     }
@@ -218,7 +218,7 @@ impl Families {
     }
 
     /// Returns the size of a family's current SST files and blob files.
-    pub(crate) fn file_bytes(&self, family: &str) -> u64 {
+    pub(in crate::db) fn file_bytes(&self, family: &str) -> u64 {
         let sst_bytes = self.property(family, properties::LIVE_SST_FILES_SIZE);
         sst_bytes.unwrap_or(0) + self.blob_bytes(family)
     }
@@ -234,7 +234,7 @@ impl Families {
     }
 
     /// Returns the size of a family's current blob files.
-    pub(crate) fn blob_bytes(&self, family: &str) -> u64 {
+    pub(in crate::db) fn blob_bytes(&self, family: &str) -> u64 {
         self.blob_property(family, LIVE_BLOB_FILES_SIZE)
             .unwrap_or(0)
     }
@@ -246,7 +246,7 @@ impl Families {
     }
 
     /// Returns whether a flush or compaction has failed since the open, or RocksDB cannot tell.
-    pub(crate) fn has_background_errors(&self) -> bool {
+    pub(in crate::db) fn has_background_errors(&self) -> bool {
         self.property(&self.raft_family, properties::BACKGROUND_ERRORS) != Some(0)
     }
 
@@ -265,7 +265,7 @@ impl Families {
     }
 
     /// Returns the size of the keys and values in a family's SST files without their compression.
-    pub(crate) fn raw_sst_bytes(&self, family: &str) -> Option<u64> {
+    pub(in crate::db) fn raw_sst_bytes(&self, family: &str) -> Option<u64> {
         let handle = self.rocks.cf_handle(family)?;
         let text = self
             .rocks
@@ -281,7 +281,7 @@ impl Families {
     }
 
     /// Returns the size of all memtables, also of those that are being flushed.
-    pub(crate) fn memtable_bytes(&self) -> u64 {
+    pub(in crate::db) fn memtable_bytes(&self) -> u64 {
         self.names()
             .iter()
             .filter_map(|family| self.property(family, properties::CUR_SIZE_ALL_MEM_TABLES))
@@ -290,7 +290,7 @@ impl Families {
 
     /// Returns an upper bound of the bytes that a flush of all memtables would write. A flush omits
     /// deleted entries, so this scans the memtables to find out how many bytes are still live.
-    pub(crate) fn measure_flush(&self) -> u64 {
+    pub(in crate::db) fn measure_flush(&self) -> u64 {
         let sizes = self.names().iter().map(|family| {
             let total_bytes = self
                 .property(family, properties::CUR_SIZE_ALL_MEM_TABLES)
@@ -342,9 +342,15 @@ impl Families {
         Some(bytes)
     }
 
+    /// Returns the total size of the files of the store's families, including obsolete files that a
+    /// reader still uses.
+    pub(crate) fn store_bytes(&self) -> u64 {
+        self.store_sst_bytes() + self.store_blob_bytes()
+    }
+
     /// Returns the total size of the SST files of the store's families, including obsolete files
     /// that a reader still uses.
-    pub(crate) fn store_sst_bytes(&self) -> u64 {
+    pub(in crate::db) fn store_sst_bytes(&self) -> u64 {
         self.names()
             .iter()
             .filter(|family| self.is_store_family(family))
@@ -354,7 +360,7 @@ impl Families {
 
     /// Returns the total size of the blob files of the raft family, including obsolete files that a
     /// reader still uses.
-    pub(crate) fn store_blob_bytes(&self) -> u64 {
+    pub(in crate::db) fn store_blob_bytes(&self) -> u64 {
         self.blob_property(&self.raft_family, TOTAL_BLOB_FILES_SIZE)
             .unwrap_or(0)
     }
@@ -369,7 +375,7 @@ impl Families {
 
     /// Returns the total size of the SST files in the families without segments. RocksDB's
     /// compactions merge these files, whereas they normally only move a segment to another level.
-    pub(crate) fn merged_sst_bytes(&self) -> u64 {
+    pub(in crate::db) fn merged_sst_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
         self.names()
             .iter()
@@ -381,7 +387,7 @@ impl Families {
     /// Returns whether the key ranges of a family's SST files overlap, or cannot be listed. RocksDB
     /// has to merge overlapping files to bring them into one level; for other files, a trivial move
     /// without a copy is enough.
-    pub(crate) fn do_ssts_overlap(&self, family: &str) -> bool {
+    pub(in crate::db) fn do_ssts_overlap(&self, family: &str) -> bool {
         let Ok(mut ssts) = self.live_ssts() else {
             return true;
         };
@@ -394,7 +400,7 @@ impl Families {
 
     /// Returns whether RocksDB lists an SST file of this family that does not exist on the disk. An
     /// error of the listing or of the file system does not count as a missing file.
-    pub(crate) fn lacks_sst(&self, family: &str) -> bool {
+    pub(in crate::db) fn lacks_sst(&self, family: &str) -> bool {
         let is_missing = |sst: &LiveFile| matches!(self.path_of(sst).try_exists(), Ok(false));
         self.live_ssts()
             .iter()
@@ -405,7 +411,7 @@ impl Families {
     /// Evicts these SST files from the page cache and clears the block cache, so that later reads
     /// come from the device. In the opposite order, a concurrent read could refill the block cache
     /// from the page cache.
-    pub(crate) fn evict_from_caches(&self, ssts: &[LiveFile]) {
+    pub(in crate::db) fn evict_from_caches(&self, ssts: &[LiveFile]) {
         for sst in ssts {
             evict_from_page_cache(self.path_of(sst));
         }
@@ -418,25 +424,25 @@ impl Families {
     }
 
     /// Returns the path of an SST file. RocksDB reports its name with a leading slash.
-    pub(crate) fn path_of(&self, sst: &LiveFile) -> PathBuf {
+    pub(in crate::db) fn path_of(&self, sst: &LiveFile) -> PathBuf {
         self.path().join(sst.name.trim_start_matches('/'))
     }
 
     /// Returns whether a backup on the same disk keeps an SST file by a hard link.
-    pub(crate) fn is_linked(&self, sst: &LiveFile) -> bool {
+    pub(in crate::db) fn is_linked(&self, sst: &LiveFile) -> bool {
         self.path_of(sst)
             .metadata()
             .is_ok_and(|file| file.nlink() > 1)
     }
 
     /// Returns the SST files of all families that are part of the database now.
-    pub(crate) fn live_ssts(&self) -> Result<Vec<LiveFile>> {
+    pub(in crate::db) fn live_ssts(&self) -> Result<Vec<LiveFile>> {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }
 
     /// Lists the SST files like [`live_ssts`](Self::live_ssts), but those of entries with their
     /// [plain sizes](super::plain_sizes).
-    pub(crate) fn plain_ssts(&self) -> Result<Vec<LiveFile>> {
+    pub(in crate::db) fn plain_ssts(&self) -> Result<Vec<LiveFile>> {
         let mut files = self.live_ssts()?;
         self.plain_sizes
             .apply(&mut files, |file| self.path_of(file));
@@ -494,7 +500,7 @@ mod tests {
         (0..5).for_each(put_one_mib);
         let reader = rocks.snapshot();
         rocks.delete_range_cf(&family, [0; 32], [3; 32]).unwrap();
-        let flush_mib = || db.parts().families.measure_flush() >> 20;
+        let flush_mib = || db.subsystems().families.measure_flush() >> 20;
         assert_eq!(flush_mib(), 5);
 
         // Without the reader, a flush would write only the keys 3 and 4.

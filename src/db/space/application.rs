@@ -45,14 +45,14 @@ impl Space {
     }
 
     /// Returns whether RocksDB compacts a family of the application, or is about to.
-    pub(crate) fn is_compacting_application(&self) -> bool {
+    pub(in crate::db) fn is_compacting_application(&self) -> bool {
         self.for_application.lock().bytes() > 0
     }
 
     /// Pauses the compactions of the application's families unless their output fits, and reserves
     /// that space while a compaction runs or may begin. Call this for each flush, which can trigger
     /// a compaction, and after compactions have ended.
-    pub(crate) fn plan_application_compactions(&self) {
+    pub(in crate::db) fn plan_application_compactions(&self) {
         let families = &self.families;
         let sizes = families
             .of_application()
@@ -99,7 +99,7 @@ impl Space {
     }
 
     /// Runs `rewrite`, which compacts a family of the application into up to `bytes`, if that fits.
-    pub(crate) fn with_application_rewrite(
+    pub(in crate::db) fn with_application_rewrite(
         &self,
         purpose: Purpose,
         bytes: u64,

@@ -87,13 +87,13 @@ mod tests {
         let db =
             open_or_create(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
         db.seal().unwrap();
-        let mut copy = db.parts().space.for_application.lock();
+        let mut copy = db.subsystems().space.for_application.lock();
         copy.automatic_bytes = 1000;
         copy.rewrite_bytes = 800;
 
-        std::fs::write(db.path().join("999999.sst"), [0; 300]).unwrap();
+        std::fs::write(db.families().path().join("999999.sst"), [0; 300]).unwrap();
 
-        assert_eq!(copy.unwritten_bytes(&db.parts().families), 700);
+        assert_eq!(copy.unwritten_bytes(db.families()), 700);
     }
 
     /// RocksDB merges two SST files, and has to keep them as it would during a long compaction.
@@ -113,6 +113,6 @@ mod tests {
 
         rocks.compact_range(None::<&[u8]>, None::<&[u8]>);
 
-        assert_eq!(super::unfinished_sst_bytes(&db.parts().families), 0);
+        assert_eq!(super::unfinished_sst_bytes(db.families()), 0);
     }
 }

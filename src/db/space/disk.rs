@@ -19,6 +19,7 @@ use crate::files::free_space::free_bytes;
 static RESERVED: Mutex<BTreeMap<u64, Arc<FairMutex<u64>>>> = Mutex::new(BTreeMap::new());
 
 /// The file system of a directory.
+#[derive(Clone)]
 pub(crate) struct Disk {
     pub dir: PathBuf,
     /// The sum of all reservations on this file system.

@@ -25,13 +25,13 @@ impl Space {
 
     /// Returns whether [`recent`](Self::recent) has been called.
     #[inline]
-    pub(crate) fn is_recent_in_use(&self) -> bool {
+    pub(in crate::db) fn is_recent_in_use(&self) -> bool {
         self.recent.is_in_use.load(Ordering::Relaxed)
     }
 
     /// Measures the capacity for [`recent`](Self::recent). Keeps the former value after an error,
     /// because the next write reports a failed disk.
-    pub(crate) fn update_capacity(&self) {
+    pub(in crate::db) fn update_capacity(&self) {
         if let Some((snapshot_disk, _)) = self.gate.snapshots.get()
             && let Ok(files) = self.list_files(&snapshot_disk.dir)
         {

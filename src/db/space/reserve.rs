@@ -30,6 +30,7 @@ const STAT_BLOCK_LEN: u64 = 512;
 const STEP_BYTES: u64 = 4 << 20;
 
 /// The reserve file of a store that owns its directory.
+#[derive(Clone)]
 pub(crate) struct ReserveFile {
     disk: Disk,
     /// The configured size of the file; 0 disables the reserve file.

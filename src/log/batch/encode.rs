@@ -149,7 +149,7 @@ impl<'a> WriteEncoder<'a> {
         // The snapshot files of the group are deleted afterwards, so the write must be durable.
         self.sync = SyncNeed::Force;
         let changes = self.buffer.begin_part(DESTROY_BYTES);
-        self.db.delete_group(changes, group)?;
+        self.db.records().delete_group(changes, group)?;
         self.db.delete_shared_rows(changes, group)
     }
 

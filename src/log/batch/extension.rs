@@ -47,14 +47,14 @@ struct StateKeys {
 impl ExtensionKeys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
         let state_keys = || StateKeys {
-            last_index: db.meta_key(group, Meta::LastIndex),
-            hard_state: db.meta_key(group, Meta::HardState),
-            uncommit_index: db.meta_key(group, Meta::UncommitIndex),
+            last_index: db.records().meta_key(group, Meta::LastIndex),
+            hard_state: db.records().meta_key(group, Meta::HardState),
+            uncommit_index: db.records().meta_key(group, Meta::UncommitIndex),
         };
         ExtensionKeys {
             group,
-            entry: db.entry_key(group),
-            states: (!db.packs_progress(group)).then(|| Box::new(state_keys())),
+            entry: db.records().entry_key(group),
+            states: (!db.records().packs_progress(group)).then(|| Box::new(state_keys())),
         }
     }
 }
@@ -190,7 +190,7 @@ pub(super) fn encode(
 
     // The key of an entry contains the number of its segment, which may have changed since the last
     // write.
-    db.update_entry_key(&mut keys.entry, group);
+    db.records().update_entry_key(&mut keys.entry, group);
     for entry in entries {
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
@@ -214,7 +214,7 @@ pub(super) fn encode(
     match &state_puts {
         Some(puts) => puts.for_each(|meta, key, record| {
             let place = changes.put_bytes(key, record);
-            db.list_meta(changes, group, meta, place);
+            db.records().list_meta(changes, group, meta, place);
         }),
         None => {
             let progress = Progress {

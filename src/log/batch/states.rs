@@ -47,7 +47,7 @@ pub(super) fn put_state_records(
     }
 
     match mere_progress(old, next) {
-        Some(progress) if !is_new_group && db.packs_progress(group) => {
+        Some(progress) if !is_new_group && db.records().packs_progress(group) => {
             let change = StateChange::Advance(progress);
             encoder.changes.list_state(group, change);
         }
@@ -73,7 +73,9 @@ pub(super) fn put_state_records(
     }
     match new_snapshot {
         Some(record) if next.snapshot.is_some() => encoder.put(record),
-        _ => db.delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
+        _ => db
+            .records()
+            .delete_record(changes, &keys::meta(group, SnapshotRecord::META)),
     }
 }
 
@@ -144,6 +146,7 @@ impl StateRecordEncoder<'_> {
         };
         let len = record::meta_len(record);
         self.db
+            .records()
             .put_meta(self.changes, self.group, R::META, len, encode)
     }
 }

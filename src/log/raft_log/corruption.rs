@@ -52,6 +52,7 @@ impl RaftLog {
 
         // The store counts each finding too, but reports only a new one to the application.
         self.db
+            .health()
             .found_corruption(Some(self.group), None, is_new.then_some(error));
     }
 }

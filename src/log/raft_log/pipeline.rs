@@ -137,7 +137,7 @@ impl<'a> Pipeline<'a> {
     fn check_writable(self) -> Result<()> {
         match self.origin {
             Origin::Group(log) => log.check_writable(),
-            Origin::StoreBatch => self.db.check_poison(),
+            Origin::StoreBatch => self.db.wal().check_poison(),
         }
     }
 
@@ -165,7 +165,7 @@ impl<'a> Pipeline<'a> {
 
         match result.recv() {
             Ok(result) => result,
-            Err(_) => Err(self.db.poisoned()),
+            Err(_) => Err(self.db.wal().poisoned()),
         }
     }
 }

@@ -68,7 +68,7 @@ impl RaftLog {
             ReadAttempt::Mismatch { index } => {
                 // In a poisoned store the mismatch does not prove corruption: the failed write may
                 // have deleted the entries in RocksDB without changing the state in memory.
-                self.db.check_poison()?;
+                self.db.wal().check_poison()?;
 
                 let key = keys::display(&keys::entry(self.group, index));
                 let expected = format!("the entries {low}..{high} with the terms they had");
@@ -206,7 +206,7 @@ impl RaftLog {
         caching: Caching,
         fetched: &mut FetchedEntries,
     ) -> Result<()> {
-        self.db.scan_entries(
+        self.db.records().scan_entries(
             self.group,
             range,
             fetched.bytes_max,

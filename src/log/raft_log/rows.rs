@@ -27,7 +27,7 @@ impl RowSource for RaftLog {
 
         self.commits.check_thread()?;
         if !self.commits.wait_written(ticket) {
-            return Err(self.db.poisoned());
+            return Err(self.db.wal().poisoned());
         }
         Ok(())
     }

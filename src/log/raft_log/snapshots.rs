@@ -69,8 +69,9 @@ impl RaftLog {
             return Ok(IncomingSnapshot::inline(metadata, data));
         }
 
-        self.db.check_poison()?;
+        self.db.wal().check_poison()?;
         self.db
+            .space()
             .wait_until_fits(BulkWrite::Snapshot, data.len() as u64)
             .inspect_err(|error| events::write_refused(self.group, error))?;
 

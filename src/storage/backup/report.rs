@@ -25,7 +25,7 @@ impl BackupReport {
     /// Examines the copy of a store.
     pub(super) fn of(db: &Db) -> Result<Self> {
         Ok(BackupReport {
-            store_id: db.store_id()?,
+            store_id: db.records().store_id()?,
             incomplete_groups: incomplete_groups(db, |_| None)?,
         })
     }
@@ -43,7 +43,7 @@ pub(crate) fn incomplete_groups(
     unrecorded_place: impl Fn(u64) -> Option<DataPlace>,
 ) -> Result<Vec<u64>> {
     let mut groups = Vec::new();
-    for group in db.groups_with_any_record()? {
+    for group in db.records().groups_with_any_record()? {
         let record = recovery::applied_record(db, group)?;
         let recorded_place = record.as_ref().and_then(DataPlace::decode);
         if let Some(place) = recorded_place.or_else(|| unrecorded_place(group))

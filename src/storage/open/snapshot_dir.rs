@@ -27,9 +27,9 @@ pub(super) fn default_of_borrowed(adoption: &Adoption) -> Result<PathBuf> {
     let db = adoption.db();
 
     // Every path to this database must lead to the same snapshots.
-    let path = db.path();
+    let path = db.families().path();
     let database = canonical(path).unwrap_or_else(|_| path.to_owned());
-    let family = db.raft_family();
+    let family = db.families().raft_family();
     let outside = snapshot_dir_of_family(&database, family);
     let inside = snapshot_dir_of_family(&database.join(INSIDE_STEM), family);
 
@@ -92,7 +92,7 @@ pub(super) fn record_owner(db: &Db, options: &StoreOptions) -> Result<()> {
 
 /// Returns the content of this store's `OWNER_FILE`.
 fn owner_text(db: &Db) -> Result<String> {
-    let id = u128::from_be_bytes(db.store_id()?);
+    let id = u128::from_be_bytes(db.records().store_id()?);
     Ok(format!("{id:032x}\n"))
 }
 
@@ -107,7 +107,7 @@ fn refers_to_any(db: &Db, files: &[String]) -> Result<bool> {
         // An unreadable record must not fail the whole store. The open of its group reports it.
         Err(_) => true,
     };
-    Ok(db.groups()?.iter().any(has_file_here))
+    Ok(db.records().groups()?.iter().any(has_file_here))
 }
 
 /// Returns the names of the complete snapshot files in a directory.

@@ -60,7 +60,7 @@ impl RaftMachineStorage {
             *families.writer.get_mut() = Some(record);
         }
 
-        store.db.family_owners().share(unshared);
+        store.db.owners.share(unshared);
         Ok(families)
     }
 

@@ -37,7 +37,7 @@ impl SharingRecord {
 
 /// Tells a database that has just been opened which families these stored groups share.
 pub(in crate::storage) fn load_shared_families(db: &Db, groups: &[u64]) -> Result<()> {
-    let known = BTreeSet::from_iter(db.application_families());
+    let known = BTreeSet::from_iter(db.families().of_application());
     if known.is_empty() {
         return Ok(());
     }
@@ -50,7 +50,7 @@ pub(in crate::storage) fn load_shared_families(db: &Db, groups: &[u64]) -> Resul
             Err(error) => return Err(error),
         };
         names.retain(|name| known.contains(name));
-        db.family_owners().share(names);
+        db.owners.share(names);
     }
     Ok(())
 }

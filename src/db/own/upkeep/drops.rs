@@ -21,7 +21,7 @@ use crate::error::{Result, RocksOp};
 /// # Errors
 /// As a sync of the WAL, also if the MANIFEST cannot be written. The drop may have happened.
 pub(crate) fn drop_sst(db: &Own, sst: &EntrySst) -> Result<bool> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     let file = &sst.file;
     let Some(low) = &file.start_key else {
         return Ok(false);
@@ -29,39 +29,39 @@ pub(crate) fn drop_sst(db: &Own, sst: &EntrySst) -> Result<bool> {
     let Some(high) = &file.end_key else {
         return Ok(false);
     };
-    let family = parts.families.handle(&file.column_family_name)?;
+    let family = subsystems.families.handle(&file.column_family_name)?;
 
     // The drop appends to the MANIFEST. On a completely full disk, the reserve file has to provide
     // that space.
-    parts.space.release_reserve_for(METADATA_BYTES / 4)?;
+    subsystems.space.release_reserve_for(METADATA_BYTES / 4)?;
 
     // Keep a large file open across the drop, so that the deleter can free it later.
-    let deletion = Deletion::prepare(&parts.families.path_of(file));
+    let deletion = Deletion::prepare(&subsystems.families.path_of(file));
 
     // Sync once before taking the lock, so that the sync which blocks the writers is short.
     db.writer.flusher.sync_if_needed()?;
-    let writer = parts.wal.lock();
+    let writer = subsystems.wal.lock();
     if db.segments.map.lock().live_bytes(&sst.span) > 0 {
         return Ok(false);
     }
-    parts.wal.sync()?;
+    subsystems.wal.sync()?;
 
-    let dropped = parts
+    let dropped = subsystems
         .families
         .rocks
         .delete_file_in_range_cf(&family, low, high);
-    dropped.map_err(|e| parts.wal.fail_in(RocksOp::Write, e))?;
+    dropped.map_err(|e| subsystems.wal.fail_in(RocksOp::Write, e))?;
     drop(writer);
 
     // RocksDB also reports success if it has skipped the file, so look for the file again.
-    let is_gone = parts
+    let is_gone = subsystems
         .families
         .live_ssts()?
         .iter()
         .all(|other| other.name != file.name);
     if is_gone {
         db.dropped_ssts.fetch_add(1, Ordering::Relaxed);
-        parts.space.deleter().add(deletion);
+        subsystems.space.deleter().add(deletion);
         log::debug!("dropped {sst}");
     }
     Ok(is_gone)

@@ -47,15 +47,15 @@ impl fmt::Display for EntrySst {
 /// If the store compresses no blocks, the files have their real sizes instead. A copy would keep
 /// the plain size of the live entries, and could take more space than a compressed file frees.
 pub(crate) fn entry_ssts(db: &Own) -> Result<Vec<EntrySst>> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     let measure = |file: LiveFile| {
         let span = span_of(&file)?;
         let usage = Usage::of(file.size as u64, db.segments.map.lock().live_bytes(&span));
         Some(EntrySst { file, span, usage })
     };
-    let mut files = parts.space.sst_files()?;
+    let mut files = subsystems.space.sst_files()?;
     if !db.compresses_blocks {
-        files = parts.families.live_ssts()?;
+        files = subsystems.families.live_ssts()?;
     }
     Ok(files.into_iter().filter_map(measure).collect())
 }

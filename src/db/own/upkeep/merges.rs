@@ -32,13 +32,13 @@ pub(crate) fn merge_runs(db: &Own) -> Result<bool> {
 /// it with its neighbours. Small files would therefore pile up. Each open of the store has to
 /// check them all, and they compete for the limited number of files that RocksDB keeps open.
 fn small_sst_runs(db: &Own) -> Result<Vec<Rewrite>> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
 
-    let all_ssts = parts.families.plain_ssts()?;
+    let all_ssts = subsystems.families.plain_ssts()?;
     let mut ssts = all_ssts.clone();
     ssts.retain(|sst| {
         sst.level > 0
-            && !parts
+            && !subsystems
                 .health
                 .is_compaction_suspended(&sst.column_family_name)
     });

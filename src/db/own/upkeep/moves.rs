@@ -37,7 +37,7 @@ pub(crate) struct ExtentCopy {
 /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
 /// a write.
 pub(crate) fn move_entries(db: &Own, sst: &EntrySst) -> Result<bool> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     let Span::Segments(span) = &sst.span else {
         return Ok(false);
     };
@@ -45,23 +45,25 @@ pub(crate) fn move_entries(db: &Own, sst: &EntrySst) -> Result<bool> {
     // A move frees nothing while a backup has a hard link to the SST file. It then counts as
     // optional work, which has to leave more of the disk free. The move is still useful, or
     // each later backup would link that file again.
-    let is_linked = parts.families.is_linked(&sst.file);
+    let is_linked = subsystems.families.is_linked(&sst.file);
     let purpose = if is_linked {
         Purpose::Optional
     } else {
         Purpose::Reclaim
     };
     let mut remaining_bytes = sst.usage.live;
-    let mut reservations = parts.space.reserve_for_move(purpose, remaining_bytes)?;
+    let mut reservations = subsystems
+        .space
+        .reserve_for_move(purpose, remaining_bytes)?;
 
     // Moved entries are likely to outlive new entries. If they are large enough, a seal before
     // and after the move keeps them in a separate segment.
     let gets_separate_segment =
-        remaining_bytes >= parts.families.memtable_bytes_max() / SEPARATE_SEGMENT_DIVISOR;
+        remaining_bytes >= subsystems.families.memtable_bytes_max() / SEPARATE_SEGMENT_DIVISOR;
 
     // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
     // newest segment if RocksDB has flushed by itself.
-    let is_sealed = || *span.end() < db.segments.newest(parts.flushes.switches());
+    let is_sealed = || *span.end() < db.segments.newest(subsystems.flushes.switches());
     if gets_separate_segment || !is_sealed() {
         db.writer.seal()?;
     }
@@ -81,16 +83,16 @@ pub(crate) fn move_entries(db: &Own, sst: &EntrySst) -> Result<bool> {
         let bytes = records.map(Vec::len).sum::<usize>() as u64;
         if bytes > remaining_bytes {
             // The reservation was based on mean entry sizes, and these entries are larger.
-            reservations = parts.space.reserve_for_move(purpose, bytes)?;
+            reservations = subsystems.space.reserve_for_move(purpose, bytes)?;
         }
 
         write_moved(db, &step)?;
-        parts.wal.sync()?;
+        subsystems.wal.sync()?;
 
         // The entries of this step are in the WAL and in a memtable now. `refresh` measures the
         // memtable, and adds them to the space that the store sets aside for its next flush.
         // The move's own reservations then need to cover only the entries that are left.
-        parts.space.refresh();
+        subsystems.space.refresh();
         remaining_bytes = remaining_bytes.saturating_sub(bytes);
         reservations.for_wal.resize(remaining_bytes);
         reservations.for_sst_files.resize(remaining_bytes);
@@ -135,7 +137,7 @@ pub(crate) fn read_moved(
 pub(crate) fn write_moved(db: &Own, step: &[ExtentCopy]) -> Result<()> {
     // The map changes before RocksDB has the entries, so keep readers out until both agree.
     let _moving = db.segments.moving.write();
-    let mut writer = db.parts.wal.lock();
+    let mut writer = db.subsystems.wal.lock();
     let mut changes = BatchEncoder::default();
 
     for copy in step {

@@ -7,49 +7,53 @@ use rocksdb::WriteBatch;
 
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, has_segments};
 use crate::db::own::Own;
-use crate::db::parts::Parts;
 use crate::db::reclaim::rewrite::verify;
 use crate::db::reclaim::rewrite::{Rewrite, Rewriter, compact};
 use crate::db::reclaim::rewrite::{log_rewrite, space_for_rewrite};
 use crate::db::space::rule::{COMPACTION_BYTES_MAX, Purpose};
+use crate::db::subsystems::Subsystems;
 use crate::error::Result;
 use crate::format::write_batch::BatchEncoder;
 
 impl Rewriter for Own {
-    fn parts(&self) -> &Parts {
-        &self.parts
+    fn subsystems(&self) -> &Subsystems {
+        &self.subsystems
     }
 
     fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
-        let parts = &self.parts;
+        let subsystems = &self.subsystems;
         let family = &rewrite.family;
-        parts.wal.check_poison()?;
+        subsystems.wal.check_poison()?;
 
         // A rewrite begins with a flush, which RocksDB stalls while level 0 has too many SST files.
-        if parts.flushes.would_any_flush_wait() || parts.health.is_compaction_suspended(family) {
+        if subsystems.flushes.would_any_flush_wait()
+            || subsystems.health.is_compaction_suspended(family)
+        {
             return Ok(());
         }
 
         let (purpose, bytes) = space_for_rewrite(self, rewrite)?;
-        if !parts.families.is_store_family(family) {
+        if !subsystems.families.is_store_family(family) {
             let run = || verify_and_compact(self, rewrite);
-            return parts.space.with_application_rewrite(purpose, bytes, run);
+            return subsystems
+                .space
+                .with_application_rewrite(purpose, bytes, run);
         }
 
         if purpose == Purpose::Optional {
-            parts.space.check_optional_compaction(bytes)?;
+            subsystems.space.check_optional_compaction(bytes)?;
         }
 
         // Space is always set aside for a compaction of the raft family, up to
         // `COMPACTION_BYTES_MAX`. A rewrite that frees space in this family needs a new reservation
         // only for the bytes beyond that limit.
-        let is_covered = *family == parts.families.raft_family && purpose == Purpose::Reclaim;
+        let is_covered = *family == subsystems.families.raft_family && purpose == Purpose::Reclaim;
         let unreserved_bytes = if is_covered {
             bytes.saturating_sub(COMPACTION_BYTES_MAX)
         } else {
             bytes
         };
-        let _reservations = parts
+        let _reservations = subsystems
             .space
             .reserve_for_compaction(purpose, unreserved_bytes)?;
         verify_and_compact(self, rewrite)
@@ -61,30 +65,30 @@ impl Rewriter for Own {
     }
 
     fn segment_bytes(&self) -> u64 {
-        self.parts.families.memtable_bytes_max()
+        self.subsystems.families.memtable_bytes_max()
     }
 }
 
 /// Reads the range of a rewrite, and compacts it if the read has found no corruption. The caller
 /// holds the reservation for the output.
 fn verify_and_compact(db: &Own, rewrite: &Rewrite) -> Result<()> {
-    let parts = &db.parts;
-    if !verify(parts, rewrite)? {
+    let subsystems = &db.subsystems;
+    if !verify(subsystems, rewrite)? {
         return Ok(());
     }
 
     prepare_compaction(db, rewrite)?;
     db.writer.flusher.with_one_flush(&rewrite.family, || {
-        compact(parts, rewrite);
+        compact(subsystems, rewrite);
         Ok(())
     })?;
-    log_rewrite(parts, rewrite);
+    log_rewrite(subsystems, rewrite);
     Ok(())
 }
 
 /// Makes the writes and flushes that must precede the compaction of a rewrite.
 fn prepare_compaction(db: &Own, rewrite: &Rewrite) -> Result<()> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     let family = &rewrite.family;
     let is_whole_family = rewrite.keys.is_none();
 
@@ -100,7 +104,7 @@ fn prepare_compaction(db: &Own, rewrite: &Rewrite) -> Result<()> {
     // The state records are overwritten all the time, so their memtable nearly always has such
     // keys. A merge of small files of entries or rows covers only a narrow range. It goes
     // without the seal, which would leave the next small file.
-    let has_state_records = parts.families.is_store_family(family) && !has_segments(family);
+    let has_state_records = subsystems.families.is_store_family(family) && !has_segments(family);
     if is_whole_family || has_state_records {
         db.writer.seal()?;
     }
@@ -113,10 +117,10 @@ fn prepare_compaction(db: &Own, rewrite: &Rewrite) -> Result<()> {
 /// RocksDB still takes its key for live, and would copy it. Such keys lie before the first
 /// index after a compaction of the log, and beyond the last index after a truncation.
 fn delete_dead_of_group_zero(db: &Own) -> Result<()> {
-    let parts = &db.parts;
+    let subsystems = &db.subsystems;
     // Keep other writes out until the tombstones are written. An append could otherwise reuse a
     // dead index, and the tombstone would delete the new entry.
-    let mut writer = parts.wal.lock();
+    let mut writer = subsystems.wal.lock();
     let map = db.segments.map.lock();
     let group = 0;
     let extents = map.extents(group);

@@ -46,7 +46,7 @@ struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     fn of(db: &'a Own) -> Result<Self> {
-        let are_deferred = db.parts.health.defers_compactions();
+        let are_deferred = db.subsystems.health.defers_compactions();
         let mut files = Vec::new();
         let mut group_zero = Usage::default();
 
@@ -62,7 +62,7 @@ impl<'a> Survey<'a> {
         if group_zero.dead > 0 {
             // Count the whole log, because the rewrite also copies the entries of the memtable.
             let group = 0;
-            group_zero.live = db.parts.layout.entry_bytes(group, 0..u64::MAX)?;
+            group_zero.live = db.subsystems.layout.entry_bytes(group, 0..u64::MAX)?;
         }
         Ok(Survey { files, group_zero })
     }
@@ -100,6 +100,6 @@ fn file_target(
 /// Rewrites the log of group 0, and returns whether that has freed over half of its dead bytes.
 fn rewrite_group_zero(db: &Own, usage: Usage) -> Result<bool> {
     let rewrite = Rewrite::of_family(GROUP_ZERO_COLUMN_FAMILY, usage.live);
-    cancellable(&db.parts, || db.rewrite(&rewrite))?;
+    cancellable(&db.subsystems, || db.rewrite(&rewrite))?;
     Ok(Survey::of(db)?.group_zero.dead < usage.dead / 2)
 }

@@ -33,22 +33,22 @@ impl WalShrinker {
     /// are flushed. No flush happens by itself while entries are refused. Several seals may be
     /// needed, because a recycled WAL keeps its old size until it has been used and closed again.
     pub(crate) fn shrink(&mut self, db: &Own) -> Result<()> {
-        let parts = &db.parts;
+        let subsystems = &db.subsystems;
         let dir = &db.wal_files.dir;
-        let Some(_no_checkpoint) = parts.checkpoint_lock.try_lock() else {
+        let Some(_no_checkpoint) = subsystems.checkpoint_lock.try_lock() else {
             return Ok(());
         };
 
         // The memtables count as almost empty below an eighth of a segment, and the WAL files as
         // small below a whole segment.
-        let segment_bytes = parts.space.segment_bytes();
-        let unsealed_limit = segment_bytes.min(parts.families.memtable_bytes_max()) / 8;
+        let segment_bytes = subsystems.space.segment_bytes();
+        let unsealed_limit = segment_bytes.min(subsystems.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
 
         // Seals may fail to shrink the WAL files. To avoid sealing without end, their size causes
         // another series of seals only after a pause and further writes.
-        let may_retry =
-            self.seal_backoff.is_over() && self.sealed_at_bytes != Some(parts.wal.written_bytes());
+        let may_retry = self.seal_backoff.is_over()
+            && self.sealed_at_bytes != Some(subsystems.wal.written_bytes());
 
         for _ in 0..WALS_MAX {
             let needs_seal = db.writer.flusher.counts.bytes_since_switch() >= unsealed_limit
@@ -59,8 +59,8 @@ impl WalShrinker {
 
             // The space of the flush is reserved, but another program may have taken it.
             let flush_fits = free_bytes(dir) >= METADATA_BYTES / 4
-                && free_bytes(parts.families.path())
-                    >= parts.families.measure_flush() + METADATA_BYTES;
+                && free_bytes(subsystems.families.path())
+                    >= subsystems.families.measure_flush() + METADATA_BYTES;
             if !flush_fits {
                 return Ok(());
             }
@@ -71,7 +71,7 @@ impl WalShrinker {
         let have_shrunk = files_len(dir, "log").map(|len| len < wal_files_limit);
         self.seal_backoff.record(have_shrunk);
         self.seal_backoff.shorten();
-        self.sealed_at_bytes = Some(parts.wal.written_bytes());
+        self.sealed_at_bytes = Some(subsystems.wal.written_bytes());
         Ok(())
     }
 }
@@ -81,7 +81,10 @@ impl WalShrinker {
 fn start_new_wal(db: &Own) -> Result<()> {
     let mut batch = WriteBatch::default();
     let unused_key = keys::extent(0, u64::MAX);
-    batch.delete_cf(&db.parts.families.handle(STATE_COLUMN_FAMILY)?, unused_key);
+    batch.delete_cf(
+        &db.subsystems.families.handle(STATE_COLUMN_FAMILY)?,
+        unused_key,
+    );
 
     db.write(&[BatchEncoder::of(batch.data()).finish()])?;
     db.writer.seal()

@@ -36,7 +36,7 @@ fn own(db: &Db) -> &Own {
 
 /// Makes all syncs use `marker` instead of the store's.
 fn replace_marker(db: &Db, marker: SyncMarker) -> &SyncMarker {
-    db.parts().wal.faulty_marker.get_or_init(|| marker)
+    db.subsystems().wal.faulty_marker.get_or_init(|| marker)
 }
 
 /// A length must fit into 32 bits together with the 8 bytes that RocksDB appends to a key.
@@ -61,7 +61,7 @@ fn open_with_lagging_compactions(dir: &std::path::Path) -> Db {
 
     let never = [("level0_file_num_compaction_trigger", "1000")];
     db.rocks()
-        .set_options_cf(&db.parts().families.handle("rows").unwrap(), &never)
+        .set_options_cf(&db.families().handle("rows").unwrap(), &never)
         .unwrap();
     db
 }
@@ -72,12 +72,13 @@ fn fill_memtables(db: &Db) {
     for _ in 0..2 * LEVEL_ZERO_SSTS_MAX {
         let mut row = WriteBatch::default();
         row.put_cf(
-            &db.parts().families.handle("rows").unwrap(),
+            &db.families().handle("rows").unwrap(),
             b"key",
             [7; 64 << 10],
         );
         let mut changes = BatchEncoder::of(row.data());
-        db.put_by_key(&mut changes, keys::Meta::LastIndex.key(), b"")
+        db.records()
+            .put_by_key(&mut changes, keys::Meta::LastIndex.key(), b"")
             .unwrap();
         db.write(&[changes.finish()]).unwrap();
     }
@@ -110,7 +111,7 @@ fn states_keep_no_old_logs_while_compactions_lag() {
     fill_memtables(&db);
     db.rocks().wait_for_compact(&Default::default()).unwrap();
 
-    let wals = crate::rocksdb_files::wals::list(db.path()).unwrap();
+    let wals = crate::rocksdb_files::wals::list(db.families().path()).unwrap();
 
     // The writes have filled 40 memtables. The bound allows for a few live and recycled WALs.
     assert!(wals.len() <= 8, "{wals:?}");
@@ -134,7 +135,9 @@ fn log_is_switched_after_many_range_deletions() {
         assert!(may_have_switched || newest_wal() == first_wal);
 
         let mut changes = BatchEncoder::default();
-        db.delete_key_range(&mut changes, b"a", b"b").unwrap();
+        db.records()
+            .delete_key_range(&mut changes, b"a", b"b")
+            .unwrap();
         db.write(&[changes.finish()]).unwrap();
     }
 
@@ -222,7 +225,7 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default().with_reserve_bytes(0);
         let db = open_or_create(dir.path(), &options).unwrap();
-        db.break_sync_marker(dir.path());
+        db.wal().break_sync_marker(dir.path());
 
         // The first sync has to wait for the disk, so that the other threads arrive meanwhile.
         db.rocks().put("key", vec![7; 1 << 20]).unwrap();
@@ -293,7 +296,9 @@ fn failed_write_of_sync_marker_poisons() {
 /// Writes a record and leaves it unsynced.
 fn write_unsynced(db: &Db) {
     let mut changes = BatchEncoder::default();
-    db.put_by_key(&mut changes, b"key", b"value").unwrap();
+    db.records()
+        .put_by_key(&mut changes, b"key", b"value")
+        .unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
@@ -357,7 +362,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     }
 
     // The files overlap, so a merge of any file grows to include them all.
-    let ssts = db.parts().families.live_ssts().unwrap();
+    let ssts = db.subsystems().families.live_ssts().unwrap();
     for run in ssts.chunks(1) {
         let keys = rewrite_of_run(run, &ssts).unwrap().keys;
         assert_eq!(keys, Some((b"/a".to_vec(), b"d".to_vec())));
@@ -382,7 +387,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
 
     // With hard links to the files, as in a backup, it frees nothing.
     for name in ssts.iter().map(|sst| &sst.name[1..]) {
-        std::fs::hard_link(db.path().join(name), dir.path().join(name)).unwrap();
+        std::fs::hard_link(db.families().path().join(name), dir.path().join(name)).unwrap();
     }
     assert_eq!(
         space_for_rewrite(own(&db), &rewrite).unwrap(),
@@ -436,8 +441,14 @@ fn records_outside_the_segments_are_measured_by_a_scan() {
     db.rocks().delete("lost").unwrap();
 
     // Only the 100 kB of "kept" count. The division hides the keys and the format record.
-    let parts = db.parts();
-    let live_bytes = scan_live_bytes(&parts.raw, &parts.closing, RAFT_COLUMN_FAMILY, b"", None);
+    let subsystems = db.subsystems();
+    let live_bytes = scan_live_bytes(
+        &subsystems.raw,
+        &subsystems.closing,
+        RAFT_COLUMN_FAMILY,
+        b"",
+        None,
+    );
     assert_eq!(live_bytes.unwrap() / 1000, 100);
 }
 
@@ -459,13 +470,17 @@ fn put_entries(db: &Db, group: u64, indexes: Range<u64>, record: &[u8]) {
     let mut changes = BatchEncoder::default();
     let first = indexes.start;
     let records = indexes.map(|_| record);
-    db.put_entries(&mut changes, group, first, records).unwrap();
+    db.records()
+        .put_entries(&mut changes, group, first, records)
+        .unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
 fn delete_entries(db: &Db, group: u64, indexes: Range<u64>) {
     let mut changes = BatchEncoder::default();
-    db.delete_entries(&mut changes, group, indexes, 0).unwrap();
+    db.records()
+        .delete_entries(&mut changes, group, indexes, 0)
+        .unwrap();
     db.write(&[changes.finish()]).unwrap();
 }
 
@@ -519,7 +534,8 @@ fn move_leaves_out_entries_that_have_changed_since_their_read() {
     // Entries 3 and 4 have moved, so the old file has no live entry left.
     assert!(drop_sst(own(&db), &entry_ssts(own(&db)).unwrap()[0]).unwrap());
     let records = (1..10).map(|index| {
-        db.get_by_key(&keys::entry(group, index))
+        db.records()
+            .get_by_key(&keys::entry(group, index))
             .unwrap()
             .unwrap_or(b"-".to_vec())
     });

@@ -1,4 +1,4 @@
-//! The parts that every kind of database has.
+//! The subsystems that every kind of database has.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use crate::db::wal::Wal;
 use crate::db::wal::keeper::WalKeeper;
 use crate::files::presence::Presence;
 
-/// The parts of an open database, each of which uses only those before it.
+/// The subsystems of an open database, each of which uses only those before it.
 ///
-/// Invariant: no handle of RocksDB outlives the database that has these parts.
-pub(crate) struct Parts {
+/// Invariant: no handle of RocksDB outlives the database that has these subsystems.
+pub(crate) struct Subsystems {
     pub families: Arc<Families>,
     pub closing: Arc<Closing>,
     pub mailbox: Arc<Mailbox>,
@@ -38,35 +38,34 @@ pub(crate) struct Parts {
     pub checkpoint_lock: FairMutex<()>,
 }
 
-/// All that differs between the [`Parts`] of two kinds of databases.
-pub(crate) struct Design {
-    pub keeper: Arc<dyn WalKeeper>,
-    pub layout: Arc<dyn Layout>,
-    pub background: Box<dyn BackgroundWork>,
-    pub presence: Presence,
-    pub reserve_files: Vec<ReserveFile>,
-}
-
-impl Parts {
-    pub(crate) fn new(raw: Arc<RawRecords>, closing: Arc<Closing>, design: Design) -> Self {
+impl Subsystems {
+    /// Takes the three traits in which the kinds of databases differ. No file is watched yet.
+    pub(crate) fn new(
+        raw: Arc<RawRecords>,
+        closing: Arc<Closing>,
+        keeper: Arc<dyn WalKeeper>,
+        layout: Arc<dyn Layout>,
+        background: Box<dyn BackgroundWork>,
+        reserve_files: Vec<ReserveFile>,
+    ) -> Self {
         let families = Arc::clone(&raw.families);
         let health = Arc::clone(&raw.health);
         let mailbox = Arc::default();
-        let wal = Arc::new(Wal::new(&families, &health, Arc::clone(&design.keeper)));
+        let wal = Arc::new(Wal::new(&families, &health, Arc::clone(&keeper)));
         let flushes = Arc::new(Flushes::new(&families, &health, &wal, &closing));
 
         let sources = Sources {
             families: &families,
             health: &health,
             wal: &wal,
-            wal_dir: design.keeper.dir(),
+            wal_dir: keeper.dir(),
             flushes: &flushes,
             mailbox: &mailbox,
             closing: &closing,
         };
-        let space = Space::new(sources, design.background, design.reserve_files);
+        let space = Space::new(sources, background, reserve_files);
 
-        Parts {
+        Subsystems {
             families,
             closing,
             mailbox,
@@ -74,9 +73,9 @@ impl Parts {
             wal,
             flushes,
             raw,
-            layout: design.layout,
+            layout,
             space,
-            presence: design.presence,
+            presence: Presence::default(),
             checkpoint_lock: FairMutex::default(),
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::ops::Range;
 
-use super::Db;
+use super::view::Records;
 use crate::error::Result;
 use crate::format::keys::{self, Key, Meta};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
@@ -19,7 +19,7 @@ enum RoutedRecords {
     Entries(u64, Range<u64>),
 }
 
-impl Db {
+impl Records<'_> {
     /// Returns the record with this key, from whichever family has it.
     pub(crate) fn get_by_key(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match keys::parse(key) {
@@ -63,7 +63,7 @@ impl Db {
             }
             Some(Key::Meta(group, meta)) if meta != Meta::Snapshot => {
                 close_extent(changes, group, meta);
-                self.layout().delete_state(changes, group, meta)
+                self.layout.delete_state(changes, group, meta)
             }
             _ => self.delete_record(changes, key),
         }
@@ -87,7 +87,7 @@ impl Db {
                 }
             }
         }
-        self.parts().raw.delete_records(changes, low, high)
+        self.raw.delete_records(changes, low, high)
     }
 
     /// Calls `visit` with the key and the value of each record in `[low, high)`, in the order of
@@ -154,7 +154,7 @@ impl Db {
             groups = [group].into();
         } else {
             groups.extend(self.groups()?);
-            groups.extend(self.layout().groups_outside_raft_family());
+            groups.extend(self.layout.groups_outside_raft_family());
         }
 
         let mut parts = BTreeMap::new();

@@ -17,7 +17,7 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         // The store may have been closed with work left, so make the first round look for it.
-        db.parts().mailbox.post(|events| {
+        db.subsystems().mailbox.post(|events| {
             events.deleted_records = true;
             events.flushed = true;
         });
@@ -31,10 +31,10 @@ impl Reclaimer {
     /// `have_writes_ended`, because that also stops the flushes that later writes would need. It is
     /// never cancelled while the store is recovering from a full disk (`must_finish`).
     pub(crate) fn stop(&mut self, have_writes_ended: bool) {
-        let parts = self.db.parts();
-        parts.closing.begin();
-        parts.mailbox.post(|events| events.closed = true);
-        if have_writes_ended && !must_finish(parts) && parts.closing.has_long_work() {
+        let subsystems = self.db.subsystems();
+        subsystems.closing.begin();
+        subsystems.mailbox.post(|events| events.closed = true);
+        if have_writes_ended && !must_finish(subsystems) && subsystems.closing.has_long_work() {
             self.db.cancel_rewrite();
         }
 

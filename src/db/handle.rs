@@ -1,30 +1,31 @@
-//! [`Db`], the only type through which the code above reaches a database.
+//! [`Db`], through which the code above reaches a database.
 //!
-//! This file has the calls that depend on the kind of the database, and no other file asks for that
-//! kind. The submodules add the calls that all kinds share, by subject.
+//! Its own calls depend on the kind of the database, and no other file asks for that kind. For all
+//! other calls, it hands out a view. The methods of a view that only `db` may call are
+//! `pub(in crate::db)`.
 
-#[cfg(any(test, feature = "tools"))]
-mod by_key;
-mod health;
 pub(crate) mod reclaimer;
-mod records;
 mod rows;
-mod space;
 
 use std::borrow::Borrow;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use crate::db::borrowed::Borrowed;
+use crate::db::health::SstHealth;
 use crate::db::incarnation::Incarnation;
 #[cfg(feature = "tools")]
 use crate::db::own::corrupt_states;
-use crate::db::own::upkeep::chores::OwnChores;
+use crate::db::own::upkeep::entry_files::OwnEntryFiles;
 use crate::db::own::{Own, backup, close};
-use crate::db::parts::Parts;
-use crate::db::reclaim::round::{NoChores, Rounds};
+use crate::db::reclaim::round::{NoEntryFiles, Rounds};
 use crate::db::reclaim::rows::compact_application;
 use crate::db::reclaim::tombstones::TombstoneCosts;
+use crate::db::records::view::Records;
+use crate::db::rocks::families::Families;
+use crate::db::space::Space;
+use crate::db::subsystems::Subsystems;
+use crate::db::wal::{Wal, presence};
 use crate::error::{Error, Result};
 #[cfg(feature = "tools")]
 use crate::files::lock::Lock;
@@ -44,19 +45,20 @@ pub(crate) struct Db {
     kind: Kind,
     /// Known from [`Db::start`] on.
     pub incarnation: Incarnation,
-    owners: FamilyOwners,
+    /// The groups that have claimed families.
+    pub owners: FamilyOwners,
     row_encoder: RowEncoder,
     tombstone_costs: TombstoneCosts,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
-    has_verified_files: bool,
+    pub has_verified_files: bool,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a store has only one database")]
-enum Kind {
+pub(super) enum Kind {
     Own(Own),
     Borrowed(Borrowed),
     /// A store's own database that is open for reading. No store runs on it.
-    ReadOnly(Parts),
+    ReadOnly(Subsystems),
 }
 
 /// Counters since the store was opened.
@@ -76,22 +78,7 @@ pub(crate) struct Counters {
 }
 
 impl Db {
-    pub(super) fn of_own(own: Own, has_verified_files: bool) -> Self {
-        Db {
-            has_verified_files,
-            ..Db::of(Kind::Own(own))
-        }
-    }
-
-    pub(super) fn of_borrowed(borrowed: Borrowed) -> Self {
-        Db::of(Kind::Borrowed(borrowed))
-    }
-
-    pub(super) fn of_read_only(parts: Parts) -> Self {
-        Db::of(Kind::ReadOnly(parts))
-    }
-
-    fn of(kind: Kind) -> Self {
+    pub(super) fn new(kind: Kind) -> Self {
         Db {
             kind,
             incarnation: Incarnation::default(),
@@ -103,11 +90,11 @@ impl Db {
     }
 
     #[inline]
-    pub(super) fn parts(&self) -> &Parts {
+    pub(super) fn subsystems(&self) -> &Subsystems {
         match &self.kind {
-            Kind::Own(own) => &own.parts,
-            Kind::Borrowed(borrowed) => &borrowed.parts,
-            Kind::ReadOnly(parts) => parts,
+            Kind::Own(own) => &own.subsystems,
+            Kind::Borrowed(borrowed) => &borrowed.subsystems,
+            Kind::ReadOnly(subsystems) => subsystems,
         }
     }
 
@@ -124,32 +111,58 @@ impl Db {
     pub(crate) fn start(&mut self, snapshots: &mut SnapshotDir) -> Result<()> {
         // An own database is a subdirectory of its store. A borrowed one is the application's.
         let move_file = match self.kind {
-            Kind::Own(_) | Kind::ReadOnly(_) => self.path().with_file_name(MOVE_FILE),
+            Kind::Own(_) | Kind::ReadOnly(_) => self.families().path().with_file_name(MOVE_FILE),
             Kind::Borrowed(_) => snapshots.path().join(MOVE_FILE),
         };
-        self.incarnation = Incarnation::read(self.record(keys::FORMAT)?, self.path(), move_file)?;
+        let format = self.records().record(keys::FORMAT)?;
+        self.incarnation = Incarnation::read(format, self.families().path(), move_file)?;
 
-        let parts = match &mut self.kind {
-            Kind::Own(own) => &mut own.parts,
-            Kind::Borrowed(borrowed) => &mut borrowed.parts,
-            Kind::ReadOnly(parts) => parts,
+        let subsystems = match &mut self.kind {
+            Kind::Own(own) => &mut own.subsystems,
+            Kind::Borrowed(borrowed) => &mut borrowed.subsystems,
+            Kind::ReadOnly(subsystems) => subsystems,
         };
-        parts.presence.watch(snapshots.path().to_owned());
-        parts.space.start(snapshots)
+        subsystems.presence.watch(snapshots.path().to_owned());
+        subsystems.space.start(snapshots)
+    }
+}
+
+/// # Views
+impl Db {
+    #[inline]
+    pub(crate) fn records(&self) -> Records<'_> {
+        let Subsystems { raw, layout, .. } = self.subsystems();
+        Records {
+            raw,
+            layout: &**layout,
+        }
     }
 
-    /// Returns the directory of the database.
-    pub(crate) fn path(&self) -> &Path {
-        self.parts().families.path()
+    /// Returns the directory, the column families and their sizes.
+    pub(crate) fn families(&self) -> &Families {
+        &self.subsystems().families
     }
 
     /// Returns RocksDB's handle, which the caller must only read.
     pub(crate) fn rocks(&self) -> &Database {
-        &self.parts().families.rocks
+        &self.families().rocks
     }
 
-    pub(crate) fn has_verified_files(&self) -> bool {
-        self.has_verified_files
+    /// Returns the admission of writes to the disk.
+    #[inline]
+    pub(crate) fn space(&self) -> &Space {
+        &self.subsystems().space
+    }
+
+    /// Returns the known corruption, and the scrub that finds it.
+    pub(crate) fn health(&self) -> &SstHealth {
+        &self.subsystems().health
+    }
+
+    /// Returns the poison of a failed write or sync, and the timers of running ones.
+    #[inline]
+    pub(crate) fn wal(&self) -> &Wal {
+        &self.subsystems().wal
     }
 }
 
@@ -173,7 +186,12 @@ impl Db {
     /// # Errors
     /// As [`write`](Self::write).
     pub(crate) fn sync(&self) -> Result<()> {
-        self.parts().wal.sync()
+        self.wal().sync()
+    }
+
+    /// Poisons the store if its files are no longer at their paths. Fails if it is poisoned.
+    pub(crate) fn check_presence(&self) -> Result<()> {
+        presence::check(self.wal(), &self.subsystems().presence)
     }
 
     /// Seals the newest segment, if there are segments, and waits for the flush of all memtables.
@@ -189,7 +207,7 @@ impl Db {
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        let Parts { wal, flushes, .. } = self.parts();
+        let Subsystems { wal, flushes, .. } = self.subsystems();
         let mut counters = Counters {
             wal_syncs: wal.syncs(),
             wal_bytes: wal.written_bytes(),
@@ -212,7 +230,7 @@ impl Db {
     /// Compacts all SST files of a family of the application, and waits for the end.
     pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
         if let Some(own) = self.own()
-            && self.application_families().any(|name| name == family)
+            && self.families().of_application().any(|name| name == family)
         {
             return compact_application(own, family);
         }
@@ -224,22 +242,31 @@ impl Db {
         Err(Error::invalid("family", reason))
     }
 
+    /// Waits for the running drop, move, rewrite or backup, and blocks others until the result is
+    /// dropped.
+    pub(crate) fn pause_reclaiming(&self) -> impl Sized {
+        self.subsystems().checkpoint_lock.lock()
+    }
+
     /// Runs the rounds of the reclaimer until the store is closed or poisoned.
     fn reclaim(&self) {
         let costs = &self.tombstone_costs;
         match &self.kind {
-            Kind::Own(own) => Rounds::new(own, OwnChores::start(own), costs).run(),
-            Kind::Borrowed(borrowed) => Rounds::new(borrowed, NoChores, costs).run(),
+            Kind::Own(own) => Rounds::new(own, OwnEntryFiles::start(own), costs).run(),
+            Kind::Borrowed(borrowed) => Rounds::new(borrowed, NoEntryFiles, costs).run(),
             Kind::ReadOnly(_) => {}
         }
     }
 
     /// Ends a rewrite early. No write may follow, because this can also stop RocksDB's flushes.
     fn cancel_rewrite(&self) {
-        self.parts().closing.cancel();
+        self.subsystems().closing.cancel();
         if let Some(own) = self.own() {
             let wait = false;
-            own.parts.families.rocks.cancel_all_background_work(wait);
+            own.subsystems
+                .families
+                .rocks
+                .cancel_all_background_work(wait);
         }
     }
 }

@@ -7,21 +7,10 @@ use crate::db::records::raw::learn_put_tag;
 use crate::error::{Error, Result};
 use crate::format::write_batch::BatchEncoder;
 use crate::rows::changes::{ApplicationChange, RowChange};
-use crate::rows::owners::FamilyOwners;
 use crate::rows::prefix::Prefix;
 use crate::rows::source::{FamilyUse, RowSource};
 
 impl Db {
-    /// Returns the families of the application that the store manages.
-    pub(crate) fn application_families(&self) -> impl Iterator<Item = &String> {
-        self.parts().families.of_application()
-    }
-
-    /// Returns the groups that have claimed families.
-    pub(crate) fn family_owners(&self) -> &FamilyOwners {
-        &self.owners
-    }
-
     /// Adds changes of rows to `encoder`, in their order. `writer` is the group whose claim makes
     /// them; only its owner may change a claimed family.
     pub(crate) fn put_rows(
@@ -56,7 +45,7 @@ impl RowSource for Db {
     }
 
     fn family_use(&self, family: &str) -> FamilyUse {
-        let families = &self.parts().families;
+        let families = self.families();
         if family == families.raft_family() {
             FamilyUse::Raft
         } else if families.is_store_family(family) {
@@ -77,7 +66,7 @@ impl RowSource for Db {
     }
 
     fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
-        self.parts().health.read_failed(family, error)
+        self.health().read_failed(family, error)
     }
 
     fn report_slow_scan(&self, family: &str, tombstones: u64) {

@@ -1,15 +1,11 @@
-//! Reads of raft records, and their encoding for a write. Callers name a record by its group and
-//! its kind or index, and need not know where it is stored.
-//!
-//! Each scan ends early if its visitor returns `Break` or an error.
+//! The raft records of a database, as the code above it sees them.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
-use super::Db;
-use crate::db::parts::Parts;
-use crate::db::records::entries::Caching;
-use crate::db::records::layout::Layout;
+use super::entries::Caching;
+use super::layout::Layout;
+use super::raw::RawRecords;
 use crate::db::rocks::format_record;
 use crate::error::Result;
 use crate::format::keys;
@@ -17,8 +13,18 @@ use crate::format::keys::Meta;
 use crate::format::limits::check_len;
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 
+/// Reads raft records, and encodes them for a write. A caller names a record by its group and its
+/// kind or index, and need not know where it is stored.
+///
+/// Each scan ends early if its visitor returns `Break` or an error.
+#[derive(Clone, Copy)]
+pub(crate) struct Records<'a> {
+    pub(in crate::db) raw: &'a RawRecords,
+    pub(in crate::db) layout: &'a dyn Layout,
+}
+
 /// # Reads
-impl Db {
+impl Records<'_> {
     /// Returns the store's id.
     ///
     /// # Errors
@@ -27,14 +33,9 @@ impl Db {
         format_record::store_id(self.record(keys::FORMAT)?)
     }
 
-    /// Returns the name of the column family with the snapshot and metadata records.
-    pub(crate) fn raft_family(&self) -> &str {
-        self.parts().families.raft_family()
-    }
-
     /// Returns the value of a key in the raft family.
     pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.parts().raw.record(key)
+        self.raw.record(key)
     }
 
     /// Visits the raft family in `[low, high)`, or from `low` on. Returns `Break` once `visit` has.
@@ -44,7 +45,7 @@ impl Db {
         high: Option<&[u8]>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
-        self.parts().raw.scan_records(low, high, visit)
+        self.raw.scan_records(low, high, visit)
     }
 
     /// Visits a range of the metadata records of one group.
@@ -53,39 +54,34 @@ impl Db {
         keys: &Range<Vec<u8>>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let Parts { raw, layout, .. } = self.parts();
+        let Records { raw, layout } = self;
+        let family = raw.families.raft_family();
         let options = layout.metadata_scan_options();
-        raw.scan_in(
-            self.raft_family(),
-            options,
-            &keys.start,
-            Some(&keys.end),
-            visit,
-        )
-        .map(drop)
+        raw.scan_in(family, options, &keys.start, Some(&keys.end), visit)
+            .map(drop)
     }
 
     /// Returns a state or the snapshot record of a group.
     pub(crate) fn meta(&self, group: u64, meta: Meta) -> Result<Option<Vec<u8>>> {
         match meta {
             Meta::Snapshot => self.record(&keys::meta_buf(group, meta)),
-            state => self.layout().state(group, state),
+            state => self.layout.state(group, state),
         }
     }
 
     /// Returns the stored groups in ascending order, including corrupt ones. A group that has lost
     /// all its states may be missing.
     pub(crate) fn groups(&self) -> Result<Vec<u64>> {
-        self.layout().groups()
+        self.layout.groups()
     }
 
-    /// Returns [`Db::groups`] plus the groups that have lost all their states, but still have other
+    /// Returns [`groups`](Self::groups) plus the groups that have lost all their states, but still have other
     /// records. A corrupt SST file ends the search for such groups without an error.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = BTreeSet::from_iter(self.groups()?);
-        groups.extend(self.layout().groups_outside_raft_family());
+        groups.extend(self.layout.groups_outside_raft_family());
 
-        match self.parts().raw.find_groups(&mut groups) {
+        match self.raw.find_groups(&mut groups) {
             Err(e) if !e.is_corruption() => Err(e),
             _ => Ok(groups.into_iter().collect()),
         }
@@ -93,7 +89,7 @@ impl Db {
 
     /// Returns the record of an entry, or `None` if the group has no live entry at `index`.
     pub(crate) fn entry(&self, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-        self.layout().entry(group, index)
+        self.layout.entry(group, index)
     }
 
     /// Visits the entries of a group with their indexes, until an entry is missing or `visit`
@@ -116,7 +112,7 @@ impl Db {
         };
         let cache_use_for = |stored_bytes: u64| caching.for_read_of(stored_bytes.min(bytes_max));
 
-        self.layout()
+        self.layout
             .scan_entries(group, indexes, &cache_use_for, &mut visit_next)
             .map(drop)
     }
@@ -130,34 +126,33 @@ impl Db {
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
-        self.layout()
-            .scan_stored_entries(group, indexes, &mut visit)
+        self.layout.scan_stored_entries(group, indexes, &mut visit)
     }
 
     /// Returns the size that these entries have in SST files, or will have after a flush. This may
     /// have to read them.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        self.layout().entry_bytes(group, indexes)
+        self.layout.entry_bytes(group, indexes)
     }
 
     /// Returns whether all these entries are known to be stored, without reading any.
     pub(crate) fn lists_entries(&self, group: u64, indexes: Range<u64>) -> bool {
-        self.layout().lists_entries(group, indexes)
+        self.layout.lists_entries(group, indexes)
     }
 
     /// See [`Layout::verified_commands`].
     pub(crate) fn verified_commands(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>> {
-        self.layout().verified_commands(group, indexes)
+        self.layout.verified_commands(group, indexes)
     }
 
-    #[inline]
-    pub(super) fn layout(&self) -> &dyn Layout {
-        &*self.parts().layout
+    /// See [`Layout::log_growing_at`].
+    pub(crate) fn log_growing_at(&self, family: &str, key: &[u8]) -> Option<u64> {
+        self.layout.log_growing_at(family, key)
     }
 }
 
 /// # Encoding
-impl Db {
+impl Records<'_> {
     /// Adds a record that is neither a state nor an entry to `changes`.
     pub(crate) fn put_record(
         &self,
@@ -166,7 +161,7 @@ impl Db {
         value: &[u8],
     ) -> Result<()> {
         check_len("record", value.len())?;
-        changes.put_bytes(&self.parts().raw.put_key(key), value);
+        changes.put_bytes(&self.raw.put_key(key), value);
         Ok(())
     }
 
@@ -187,11 +182,11 @@ impl Db {
     }
 
     /// Returns the encoded key for a put of a state or the snapshot record. The caller calls
-    /// [`Db::list_meta`] after the put.
+    /// [`list_meta`](Self::list_meta) after the put.
     pub(crate) fn meta_key(&self, group: u64, meta: Meta) -> PutKey {
         match meta {
-            Meta::Snapshot => self.parts().raw.put_key(&keys::meta_buf(group, meta)),
-            state => self.layout().state_key(group, state),
+            Meta::Snapshot => self.raw.put_key(&keys::meta_buf(group, meta)),
+            state => self.layout.state_key(group, state),
         }
     }
 
@@ -213,19 +208,19 @@ impl Db {
     /// Returns whether a write may list a [`StateChange::Advance`] of this group, instead of
     /// putting the states that change by it.
     pub(crate) fn packs_progress(&self, group: u64) -> bool {
-        self.layout().packs_progress(group)
+        self.layout.packs_progress(group)
     }
 
     /// Returns the encoded key for puts of a group's entries. The caller sets the index for each
     /// put, and calls [`BatchEncoder::list_entries`] after the last.
     pub(crate) fn entry_key(&self, group: u64) -> PutKey {
-        self.layout().entry_key(group)
+        self.layout.entry_key(group)
     }
 
     /// Returns the number of the newest segment, if the keys of entries have one.
     #[inline]
     pub(crate) fn latest_segment(&self) -> Option<u64> {
-        self.layout().latest_segment()
+        self.layout.latest_segment()
     }
 
     /// Sets the newest segment in an earlier result of [`entry_key`](Self::entry_key). With an
@@ -246,13 +241,7 @@ impl Db {
         first: u64,
         records: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<()> {
-        crate::db::records::entries::put_entries(
-            changes,
-            self.entry_key(group),
-            group,
-            first,
-            records,
-        )
+        super::entries::put_entries(changes, self.entry_key(group), group, first, records)
     }
 
     /// Adds the deletion of entries to `changes`. More than `one_by_one_max` entries may get a
@@ -264,18 +253,18 @@ impl Db {
         indexes: Range<u64>,
         one_by_one_max: u64,
     ) -> Result<()> {
-        self.layout()
+        self.layout
             .delete_entries(changes, group, indexes, one_by_one_max)
     }
 
     /// Adds the deletion of a key in the raft family to `changes`.
     pub(crate) fn delete_record(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
-        self.parts().raw.delete_record(changes, key)
+        self.raw.delete_record(changes, key)
     }
 
     /// Adds the deletion of all records of a group to `changes`.
     pub(crate) fn delete_group(&self, changes: &mut BatchEncoder, group: u64) -> Result<()> {
-        let Parts { raw, layout, .. } = self.parts();
+        let Records { raw, layout } = self;
         let group_keys = keys::group_range(group);
         raw.delete_records(changes, &group_keys.start, &group_keys.end)?;
         layout.delete_outside_raft_family(changes, group)

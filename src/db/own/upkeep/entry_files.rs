@@ -1,4 +1,4 @@
-//! The work that a store's own database adds to the reclaimer's rounds.
+//! The work of the reclaimer's rounds on the SST files and WALs of a store's own database.
 
 use super::merges::merge_runs;
 use super::targets::entry_targets;
@@ -6,21 +6,24 @@ use super::wals::WalShrinker;
 use crate::db::own::Own;
 use crate::db::own::corrupt_states::replace_corrupt_states;
 use crate::db::reclaim::backoff::Backoff;
-use crate::db::reclaim::round::Chores;
+use crate::db::reclaim::round::EntryFiles;
 use crate::db::reclaim::target::Target;
 use crate::error::Result;
 
-pub(crate) struct OwnChores<'a> {
+pub(crate) struct OwnEntryFiles<'a> {
     db: &'a Own,
     wals: WalShrinker,
     merge_backoff: Backoff,
 }
 
-impl<'a> OwnChores<'a> {
+impl<'a> OwnEntryFiles<'a> {
     /// Also lets the deleter free the space of the WALs that the open has deleted.
     pub(crate) fn start(db: &'a Own) -> Self {
-        db.parts.space.deleter().add(db.old_wals.lock().drain(..));
-        OwnChores {
+        db.subsystems
+            .space
+            .deleter()
+            .add(db.old_wals.lock().drain(..));
+        OwnEntryFiles {
             db,
             wals: WalShrinker::default(),
             merge_backoff: Backoff::default(),
@@ -28,7 +31,7 @@ impl<'a> OwnChores<'a> {
     }
 }
 
-impl<'a> Chores<'a> for OwnChores<'a> {
+impl<'a> EntryFiles<'a> for OwnEntryFiles<'a> {
     fn replace_corrupt_ssts(&self) {
         if let Err(e) = replace_corrupt_states(self.db) {
             log::error!("cannot replace a corrupt SST file of the states: {e}");
@@ -47,7 +50,7 @@ impl<'a> Chores<'a> for OwnChores<'a> {
     /// or while another thread holds the checkpoint lock.
     fn merge_small_ssts(&mut self) {
         if self.merge_backoff.is_over()
-            && let Some(_no_checkpoint) = self.db.parts.checkpoint_lock.try_lock()
+            && let Some(_no_checkpoint) = self.db.subsystems.checkpoint_lock.try_lock()
         {
             self.merge_backoff.record(merge_runs(self.db));
         }
