@@ -28,7 +28,11 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Counts the entries up to `applied`, and forgets those before `first_needed`.
+    /// Reads the newly applied entries up to `applied` from the store and counts their sizes.
+    /// Forgets the runs that lie wholly before `first_needed`.
+    ///
+    /// The first call only sets the start. If it has `applied` 10 and the next call has 15, the
+    /// entries 11 to 15 are counted, or only 13 to 15 if `first_needed` is 13 by then.
     pub(super) fn count(&mut self, storage: &RaftMachineStorage, first_needed: u64, applied: u64) {
         let end = applied + 1;
         let mut next = match self.runs.back() {
@@ -50,6 +54,9 @@ impl Backlog {
 
         let needless_runs = self.runs.partition_point(|run| run.end <= first_needed);
         self.runs.drain(..needless_runs);
+
+        // Make the last run end at `end`, even if no run is left or a read has failed. The next
+        // call continues from there.
         self.add(end, 0);
     }
 

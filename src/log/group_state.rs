@@ -117,7 +117,8 @@ impl GroupState {
         }
     }
 
-    /// Takes over a caller's statement.
+    /// Changes the state according to a caller's statement. A `Start` can also raise the term.
+    /// Writes nothing, so the caller has to store any change of the safeguards or the hard state.
     pub(crate) fn declare(&mut self, declaration: Declaration) {
         match declaration {
             Declaration::Guest(node) => self.admitted = Some(node),
@@ -128,6 +129,8 @@ impl GroupState {
             Declaration::Data(place) => self.safeguards.data = Some(place),
             Declaration::Start => {
                 self.is_started = true;
+                // For a state in the store, `start_node` has refused a missing import, or rewound
+                // the applied index to rows that are behind. Other states do not use the mark.
                 self.safeguards.import = None;
                 self.hard_state = self.starting_hard_state();
                 self.observe_stored_members();
@@ -135,6 +138,8 @@ impl GroupState {
             Declaration::RequiresImports(true) => self.safeguards.requires_imports = true,
             Declaration::RequiresImports(false) => {
                 self.safeguards.requires_imports = false;
+                // The caller restores the rows in another way, so no import is missing. `Behind`
+                // stays, because a complete import has really taken the rows back.
                 self.safeguards
                     .import
                     .take_if(|import| *import == Import::Missing);
@@ -142,8 +147,11 @@ impl GroupState {
             // A snapshot that has been stored since has nothing to do with this import.
             Declaration::ImportBegins(index) | Declaration::ImportEnds(index)
                 if index != self.snapshot_index() => {}
+            // An import takes many writes, so the rows are incomplete until it ends.
             Declaration::ImportBegins(_) => self.safeguards.import = Some(Import::Missing),
             Declaration::ImportEnds(index) => {
+                // The rows count as those of the snapshot, so they lack the entries applied since.
+                // A snapshot without data cannot be the source of the import, and proves nothing.
                 let is_behind = index < self.applied && self.has_snapshot_data();
                 self.safeguards.import = is_behind.then_some(Import::Behind);
             }

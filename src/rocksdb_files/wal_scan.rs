@@ -593,8 +593,12 @@ impl<'a> RecordReader<'a> {
             return Err("a record with a corrupt header");
         }
 
+        // The header of a recyclable record has the low 32 bits of its WAL's number. A search for
+        // these bytes finds the few offsets at which such a record can begin.
         let number_bytes = (self.number as u32).to_le_bytes();
         let number_finder = Finder::new(&number_bytes);
+
+        // No record crosses the end of a block, so each block is searched by itself.
         let mut offset = end;
         while offset < self.bytes.len() {
             let rest = self.rest_of_block(offset);

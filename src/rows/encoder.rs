@@ -169,10 +169,14 @@ impl RowEncoder {
 
 /// Refuses a family of the store, and one in which RocksDB would not write a key as it is.
 ///
-/// If the family has timestamps, a batch gives the key the timestamp 0, so any earlier write
-/// hides the change. A batch leaves the change out if that family is the default one, or has
-/// `disallow_memtable_writes`, and the C interface discards this error (`WriteBatch::Put`).
-/// The owner can replace a family at any time, so each write tries a sample.
+/// RocksDB would lose a change without an error in two cases (`WriteBatch::Put`):
+/// - In a family with timestamps, a batch gives the key the timestamp 0, so any earlier write
+///   hides the change.
+/// - In a default family with timestamps, and in any family with `disallow_memtable_writes`, a
+///   batch leaves the change out. The C interface discards that error.
+///
+/// `takes_plain_keys` detects both by encoding a sample put, which it does not write. The result is
+/// not kept, because the owner of the database can replace a family at any time.
 fn check_writable(db: &dyn RowSource, family: &str) -> Result<()> {
     match db.family_use(family) {
         FamilyUse::Raft | FamilyUse::Hidden => {

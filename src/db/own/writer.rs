@@ -137,6 +137,11 @@ impl SegmentWriter {
             .inspect_err(|_| self.segments.reload())
     }
 
+    /// Makes one write to RocksDB out of the batches and the records that they entail: those of the
+    /// segment map, those of the states, and a note of the last sync if one is due.
+    ///
+    /// The map and the states in memory change first. A failure of these steps therefore poisons
+    /// the store, and the caller has to load both again after any error.
     #[inline]
     fn join_and_write(
         &self,
@@ -150,13 +155,16 @@ impl SegmentWriter {
         let mut joined = writer.joiner();
         self.join(batches.clone(), switches, &mut joined)
             .map_err(|e| self.wal.fail(e))?;
+
         let Segments {
             states, families, ..
         } = &*self.segments;
         let can_unpack = |bytes| self.can_unpack(bytes);
-        let later_bytes = states
+        let unpacking_growth = states
             .update(families, batches, unpack, can_unpack, &mut joined)
             .map_err(|e| self.wal.fail(e))?;
+
+        // A batch that consists of its header has nothing to write.
         if joined.bytes().len() == HEADER_LEN {
             return Ok(());
         }
@@ -174,8 +182,10 @@ impl SegmentWriter {
             ..
         } = joined;
 
+        // Two costs outside the batch also bring the next switch of the memtables closer: the later
+        // unpacking of its progress, and the memory that tracks its deleted ranges.
         self.flusher
-            .count_write(&batch, range_deletions, later_bytes + tracking_bytes);
+            .count_write(&batch, range_deletions, unpacking_growth + tracking_bytes);
         writer.write(batch, len)?;
         self.files.length.lock().add(switches, len);
 

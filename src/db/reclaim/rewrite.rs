@@ -67,7 +67,8 @@ pub(crate) fn size_of_ssts<'a>(ssts: impl IntoIterator<Item = &'a LiveFile>) -> 
 /// [`Purpose::Reclaim`] only if the rewrite frees space at once. The size is the most
 /// additional disk space that it takes at any time.
 pub(crate) fn space_for_rewrite(db: &dyn Rewriter, rewrite: &Rewrite) -> Result<(Purpose, u64)> {
-    // A merge of small files serves to reduce their number, and may free nothing.
+    // Only a merge of small files has a range of keys. It serves to reduce their number, and may
+    // free nothing.
     if rewrite.keys.is_some() {
         return Ok((Purpose::Optional, rewrite.live_bytes));
     }
@@ -88,7 +89,8 @@ pub(crate) fn space_for_rewrite(db: &dyn Rewriter, rewrite: &Rewrite) -> Result<
         let blob_bytes = subsystems.families.blob_bytes(&rewrite.family);
         Ok((Purpose::Optional, total_bytes + blob_bytes))
     } else if linked_bytes > 0 && total_bytes - linked_bytes <= rewrite.live_bytes {
-        // The hard links of backups keep so many inputs that the rewrite frees nothing.
+        // The hard links of backups keep so many inputs that the rewrite frees nothing. If they
+        // keep 70 of 100 MiB and 40 MiB are live, it frees 30 MiB but writes 40 MiB.
         Ok((Purpose::Optional, rewrite.live_bytes))
     } else {
         let peak_bytes = db.peak_bytes(rewrite.live_bytes, linked_bytes);

@@ -181,6 +181,9 @@ impl<'a> LockedWrite<'a> {
     }
 
     /// Encodes the destruction of a group. `log` is `None` if the group is not open.
+    ///
+    /// Also marks an open group, so that a later part for it is refused. The group's snapshot files
+    /// are only noted here, and deleted once the write is durable (invariant 3).
     fn add_destruction(
         &mut self,
         encoder: &mut WriteEncoder<'_>,

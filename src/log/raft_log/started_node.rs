@@ -98,8 +98,11 @@ impl RaftLog {
         Ok(changes)
     }
 
-    /// Refuses to record the stored members again for an `index` past changes that alter them,
-    /// unless `apply_conf_change` has shown the result.
+    /// Refuses `members` as the configuration at `index` if they are still the stored ones,
+    /// although the unapplied configuration changes up to `index` alter them.
+    ///
+    /// For example, the stored voters are 1 and 2, and entry 7 adds voter 3. A caller that records
+    /// index 7 with the voters 1 and 2 has missed that change.
     ///
     /// Without a started node, the caller may be a migration, so it only gets a warning.
     pub(crate) fn check_members_are_new(&self, index: u64, members: &ConfState) -> Result<()> {
@@ -107,6 +110,8 @@ impl RaftLog {
             return Ok(());
         }
 
+        // If the members at `index` were observed, `MemberHistory::check` compares with those. Only
+        // otherwise do the changes have to be read.
         let passed_changes = self.state(|state| {
             let changes = &state.unapplied_changes;
             let is_suspect = state.conf_state.has_same_members(members)

@@ -90,10 +90,12 @@ impl<M: StateMachine> Starting<M> {
         let membership_data = &self.config.initial_membership_data;
         identity.origin = initial_origin(state_checksum, &members.voters, membership_data);
 
+        // For a group without records, this only notes the owner, and the batch below stores it.
         self.admission.record()?;
         let mut batch = identity.batch(storage);
         if members.voters.len() == 1 {
-            // External data then gets the history id together with its first index.
+            // Otherwise only a leader draws the history id, but a sole voter has nobody to agree
+            // with. External data then gets the id together with its first index.
             batch = self.applier.history.draw_first(batch)?;
         }
 

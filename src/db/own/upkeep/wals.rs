@@ -40,7 +40,8 @@ impl WalShrinker {
         };
 
         // The memtables count as almost empty below an eighth of a segment, and the WAL files as
-        // small below a whole segment.
+        // small below a whole segment: 512 KiB and 4 MiB for a segment of 4 MiB. The segment size
+        // of the margins can exceed a memtable, and is then cut to the size of one.
         let segment_bytes = subsystems.space.segment_bytes();
         let unsealed_limit = segment_bytes.min(subsystems.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
@@ -57,7 +58,8 @@ impl WalShrinker {
                 return Ok(());
             }
 
-            // The space of the flush is reserved, but another program may have taken it.
+            // The space of the flush is reserved, but another program may have taken it. The flush
+            // goes to the disk of the SST files, so the disk of the WALs needs only a small margin.
             let flush_fits = free_bytes(dir) >= METADATA_BYTES / 4
                 && free_bytes(subsystems.families.path())
                     >= subsystems.families.measure_flush() + METADATA_BYTES;
@@ -67,7 +69,8 @@ impl WalShrinker {
             start_new_wal(db)?;
         }
 
-        // If the files are still large, try again after one tick and further writes.
+        // If the files are still large, try again after one tick and further writes. `record`
+        // alone would double the pause after each failed series, so `shorten` resets it to a tick.
         let have_shrunk = files_len(dir, "log").map(|len| len < wal_files_limit);
         self.seal_backoff.record(have_shrunk);
         self.seal_backoff.shorten();

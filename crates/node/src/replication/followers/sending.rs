@@ -5,12 +5,15 @@ use raft::{Raft, Storage};
 use super::Followers;
 
 impl Followers {
-    /// Lets raft-rs send each follower its waiting entries, as far as the window allows.
+    /// Lets raft-rs send each follower its waiting entries, as far as the window allows. Skips
+    /// the followers from which the rule on overload withholds entries.
     pub(crate) fn replicate<S: Storage>(&mut self, raft: &mut Raft<S>) {
         if self.by_id.is_empty() {
             return;
         }
 
+        // New entries restart the count of idle ticks. Once that count exceeds an election timeout,
+        // `tick_catch_ups` ends the back-offs of slow followers, because the load has ended.
         let last_index = raft.raft_log.last_index();
         if self.replicated_index != last_index {
             self.replicated_index = last_index;
