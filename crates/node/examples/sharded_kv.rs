@@ -48,7 +48,7 @@ impl RowMachine for Shard {
 
     fn apply(&mut self, command: &[u8], context: &mut Context) -> Result<()> {
         let (key, value) = parse(command)?;
-        context.put(FAMILY, key, value);
+        context.put(FAMILY, key, value.trim());
         Ok(())
     }
 }

@@ -213,7 +213,8 @@ impl<M: StateMachine> Starting<M> {
 fn initial_members(voters: &[u64], id: u64) -> Result<ConfState> {
     check_member_count("voters", voters.len())?;
     if !voters.contains(&id) {
-        let reason = format!("{voters:?} lacks this node; use join instead of bootstrap");
+        let reason =
+            format!("{voters:?} lacks this node; start it with DurableNode::join or Host::join");
         return Err(Error::invalid("voters", reason));
     }
 

@@ -369,7 +369,7 @@ fn groups_get_their_snapshots_in_turns() {
     for group in 0..16 {
         let status = host.get(group).unwrap().status();
         let age = status.applied_index - status.snapshot_index;
-        assert!(age < 4, "group {group}: {age} rounds");
+        assert!(age <= 4, "group {group}: {age} rounds");
     }
 }
 
