@@ -66,7 +66,7 @@ async fn learner_is_ready_but_not_the_replacement_of_a_listed_member() {
 #[tokio::test]
 async fn hanging_or_stopped_node_is_not_ready() {
     let cluster = prepared(1).formed().await;
-    let node = cluster.node(1);
+    let node = cluster.node(cluster.leader().await);
 
     let gate = hang(node).await;
     wait_for(node, |status| status.leading_term.is_none()).await;
