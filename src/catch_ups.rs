@@ -2,6 +2,7 @@
 
 mod backlog;
 mod follower;
+pub(crate) mod silence;
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ const SPARE_BYTES: u64 = 16 << 20;
 ///
 /// | limit | first value |
 /// |---|---|
-/// | silence | 16 election timeouts, or 128 while the follower may be restoring a snapshot |
+/// | [silence](crate::Silence) | 16 election timeouts, or 128 while the follower may be restoring a snapshot |
 /// | bytes | 128 MiB of new entries, or 8 times the stored snapshot if that is more |
 /// | entries | 100,000, unless you [set a fixed limit](Self::with_backlog_entries_max) |
 /// | disk | no space for 16 MiB of proposals |
@@ -113,7 +114,7 @@ impl CatchUps {
 
             if !progress.recent_active {
                 // The follower is down or is still restoring, so a further copy would not help.
-                follower.tick_silence(election_ticks);
+                follower.silence.tick(election_ticks);
             } else if progress.state == ProgressState::Snapshot
                 && follower.tick_pause(first_pause_ticks)
             {

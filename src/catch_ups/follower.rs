@@ -15,15 +15,11 @@
 
 use raft::{Progress, ProgressState};
 
+use super::silence::{Restoring, Silence};
 use crate::RaftMachineStorage;
 
 /// The longest pause before a snapshot is sent again, as a multiple of the first pause.
 const PAUSE_GROWTH_MAX: usize = 32;
-
-/// The first limits of a follower's silence, in election timeouts. The second one applies while the
-/// follower may be restoring a snapshot.
-const SILENT_ELECTIONS: usize = 16;
-const RESTORE_ELECTIONS: usize = 128;
 
 /// The first limit of the entries that a leader keeps for a follower.
 const BACKLOG_ENTRIES: u64 = 100_000;
@@ -75,10 +71,8 @@ pub(super) struct Follower {
     /// Whether the follower has acknowledged a replaced snapshot since the last pause ended.
     is_pause_too_short: bool,
 
-    /// The whole election timeouts and the further ticks since the follower was last active.
-    silent_elections: usize,
-    silent_ticks: usize,
-    silence_factor: usize,
+    /// The time since the follower was last active.
+    pub silence: Silence,
 
     entries_factor: u64,
     bytes_factor: u64,
@@ -95,9 +89,7 @@ impl Follower {
             pause_factor: 1,
             waited_ticks: 0,
             is_pause_too_short: false,
-            silent_elections: 0,
-            silent_ticks: 0,
-            silence_factor: 1,
+            silence: Silence::default(),
             entries_factor: 1,
             bytes_factor: 1,
             was_overtaken: false,
@@ -136,10 +128,9 @@ impl Follower {
 
     fn record_response(&mut self) {
         if self.is_released() {
-            self.silence_factor = self.silence_factor.saturating_mul(2);
+            self.silence.record_late_return(self.restoring());
         }
-        self.silent_elections = 0;
-        self.silent_ticks = 0;
+        self.silence.record_response();
     }
 
     fn record_acknowledgement(&mut self, index: u64) {
@@ -157,20 +148,11 @@ impl Follower {
     /// follower has reached a limit.
     pub(super) fn record_overtaking(&mut self) {
         match self.snapshot {
-            Snapshot::Awaited(_) if self.silent_elections == 0 => {
+            Snapshot::Awaited(_) if self.silence.elections() == 0 => {
                 self.bytes_factor = self.bytes_factor.saturating_mul(2);
             }
             Snapshot::Awaited(_) => {}
-            Snapshot::Sent(_) => self.was_overtaken |= self.may_be_restoring(),
-        }
-    }
-
-    /// Counts a tick in which the follower was not active.
-    pub(super) fn tick_silence(&mut self, election_ticks: usize) {
-        self.silent_ticks += 1;
-        if self.silent_ticks >= election_ticks {
-            self.silent_ticks = 0;
-            self.silent_elections += 1;
+            Snapshot::Sent(_) => self.was_overtaken |= self.restoring() == Restoring::Likely,
         }
     }
 
@@ -197,12 +179,7 @@ impl Follower {
 
     /// Returns whether the follower has been silent for too long to keep entries for it.
     pub(super) fn is_released(&self) -> bool {
-        let first_limit = if self.may_be_restoring() {
-            RESTORE_ELECTIONS
-        } else {
-            SILENT_ELECTIONS
-        };
-        self.silent_elections >= first_limit.saturating_mul(self.silence_factor)
+        self.silence.is_too_long(self.restoring())
     }
 
     pub(super) fn entries_max(&self) -> u64 {
@@ -215,9 +192,12 @@ impl Follower {
         first_limit.saturating_mul(self.bytes_factor)
     }
 
-    /// Returns whether the follower was sent a snapshot, and has acknowledged no entry after it. A
-    /// loop may acknowledge the snapshot itself before the restore.
-    fn may_be_restoring(&self) -> bool {
-        matches!(self.snapshot, Snapshot::Sent(index) if self.matched <= index)
+    /// A loop may acknowledge the snapshot itself before the restore, so only the acknowledgement of
+    /// a later entry counts against one.
+    fn restoring(&self) -> Restoring {
+        match self.snapshot {
+            Snapshot::Sent(index) if self.matched <= index => Restoring::Likely,
+            _ => Restoring::Unlikely,
+        }
     }
 }

@@ -21,18 +21,18 @@ use serde_json::Value;
 const LEVELS: [(&str, &str); 3] = [
     (
         "src",
-        "attempts metrics memory error fork thread config format files snapshots rocksdb_files \
+        "printable attempts metrics memory error fork thread config format files snapshots rocksdb_files \
          rows db commit log storage catch_ups tools",
     ),
     (
         "crates/grpc/src",
-        "printable generated status error machine net certs members options query mailbox \
+        "generated status error machine net certs members options query mailbox \
          outgoing_backup shared backup metrics calls worker service client missing_entries \
          lifecycle handle testing",
     ),
     (
         "apps/server/src",
-        "printable address kv config members service port resp http instance cli testing",
+        "address kv config members service port resp http instance cli testing",
     ),
 ];
 

@@ -23,7 +23,7 @@
     )
 )]
 
-/// Prints one line of [printable](printable::printable) text to stdout. If the pipe is closed, it
+/// Prints one line of [printable](raft_rocks::printable) text to stdout. If the pipe is closed, it
 /// returns the error from the calling function, whereas `println!` would panic.
 macro_rules! outln {
     () => {
@@ -31,16 +31,16 @@ macro_rules! outln {
     };
     ($($arg:tt)*) => {{
         use std::io::Write as _;
-        let line = $crate::printable::printable(&format!($($arg)*));
+        let line = raft_rocks::printable(&format!($($arg)*));
         writeln!(std::io::stdout().lock(), "{line}")?
     }};
 }
 
-/// Prints one line of [printable](printable::printable) text to stderr. It hides the macro of the
+/// Prints one line of [printable](raft_rocks::printable) text to stderr. It hides the macro of the
 /// standard library, so that no message can bypass it.
 macro_rules! eprintln {
     ($($arg:tt)*) => {{
-        let line = $crate::printable::printable(&format!($($arg)*));
+        let line = raft_rocks::printable(&format!($($arg)*));
         $crate::progress::suspend(|| std::eprintln!("{line}"))
     }};
 }
@@ -57,11 +57,11 @@ mod import;
 #[cfg_attr(not(feature = "cluster"), path = "online/absent.rs")]
 mod online;
 mod output;
-mod printable;
 mod progress;
 mod repair_plan;
 mod scan;
 mod supply;
+mod usage;
 
 use std::io::ErrorKind;
 use std::process::ExitCode;
@@ -83,7 +83,7 @@ pub fn main() -> ExitCode {
         Err(e) => {
             // clap's own exit code for usage errors, 2, has another meaning here.
             let is_usage_error = e.use_stderr();
-            let _ = printable::printable_usage_error(e).print();
+            let _ = usage::printable_usage_error(e).print();
             return if is_usage_error {
                 Exit::Failed.into()
             } else {

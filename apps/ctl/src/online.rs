@@ -10,6 +10,7 @@ mod view;
 mod watch;
 
 use anyhow::Result;
+use raft_rocks::printable;
 use raft_rocks_grpc::Error;
 use serde_json::{Value, json};
 
@@ -20,7 +21,6 @@ use crate::args::Common;
 use crate::args::online::{OnlineCommand, Target};
 use crate::exit::Exit;
 use crate::output;
-use crate::printable::printable;
 
 pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
     block_on(async {

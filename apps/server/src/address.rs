@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::printable::printable;
+use raft_rocks::printable;
 
 /// The items in one value of a flag.
 #[derive(Clone, Debug)]

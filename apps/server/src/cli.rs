@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use raft_rocks::printable;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::instance;
-use crate::printable::printable;
 
 /// The exit code after invalid flags, as in clap. The systemd unit does not restart after it.
 const USAGE_EXIT_CODE: u8 = 2;

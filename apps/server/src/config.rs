@@ -1,5 +1,6 @@
 //! The flags, and the runtime's options that follow from them.
 
+mod usage;
 mod variables;
 
 use std::convert::Infallible;
@@ -15,7 +16,6 @@ use raft_rocks::{FsyncPolicy, ScrubPolicy, StoreOptions};
 use raft_rocks_grpc::{Options, Tls};
 
 use crate::address::{self, List, is_loopback};
-use crate::printable::printable_usage_error;
 
 /// Outlasts an election. It is below the 5 s after which redis-py sends a command again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -206,7 +206,7 @@ impl Config {
         let config = command
             .try_get_matches_from_mut(std::env::args_os())
             .and_then(|matches| Config::from_arg_matches(&matches))
-            .unwrap_or_else(|error| printable_usage_error(error).exit());
+            .unwrap_or_else(|error| usage::printable_usage_error(error).exit());
 
         if let Some(name) = variables::find_unknown(std::env::vars_os(), &known) {
             let text = format!(

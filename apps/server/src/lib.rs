@@ -4,7 +4,6 @@
 //! Read the modules in this order. Each uses only those before it.
 //!
 //! - `kv`: the state machine.
-//! - `printable`: the escapes for text in errors and log lines.
 //! - `address`, `config`: the flags, and the runtime's options that follow from them.
 //! - `members`, `service`: the requests that both protocols share.
 //! - `port`: the listeners for clients.
@@ -20,7 +19,6 @@ mod instance;
 mod kv;
 mod members;
 mod port;
-mod printable;
 pub mod resp;
 mod service;
 #[cfg(feature = "testing")]

@@ -36,7 +36,3 @@ pub(crate) mod receiver;
 pub(crate) mod sender;
 pub(crate) mod streams;
 pub(crate) mod unused;
-
-/// The election timeouts of silence after which a node gives up a transfer, and a leader the
-/// entries that a follower needs. A silent node may only be creating a snapshot, or restarting.
-pub(super) const SILENT_ELECTIONS_MAX: usize = 16;

@@ -7,10 +7,10 @@ use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result};
 use indicatif::ProgressBar;
-use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 use raft_rocks::internal::record::{self, EntryView};
 use raft_rocks::keys::{self, Key};
+use raft_rocks::{Error, printable};
 use serde_json::{Value, json};
 
 use super::inspect::states_json;
@@ -18,7 +18,6 @@ use super::read::StoreReader;
 use crate::args::{Common, Data, DumpArgs};
 use crate::exit::Exit;
 use crate::output::{self, hex};
-use crate::printable::printable;
 use crate::progress;
 use crate::scan::States;
 

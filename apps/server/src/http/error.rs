@@ -7,10 +7,10 @@ use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use raft_rocks::printable;
 use raft_rocks_grpc::ErrorKind;
 use serde::de::DeserializeOwned;
 
-use crate::printable::printable;
 use crate::service::RequestError;
 
 /// A failed request. The body of its response is one line of text.

@@ -3,9 +3,9 @@
 use std::fmt::{Display, Write as _};
 
 use bytes::{Bytes, BytesMut};
+use raft_rocks::printable;
 
 use crate::kv::Outcome;
-use crate::printable::printable;
 use crate::service::RequestError;
 
 /// The text of Redis for an argument or a value that is no integer.

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-
-use crate::printable::printable;
+use raft_rocks::printable;
 
 /// The default of the least time between two lines.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,9 +3,8 @@
 //! A leader keeps the entries that a member lacks, and the snapshot that it receives, until it
 //! *gives up* that member. It does so for one of two reasons:
 //!
-//! - **The member stays silent**, for 16 election timeouts since its last response or since the
-//!   election. A member that has a whole snapshot may be restoring it, and gets 128 timeouts. That
-//!   limit doubles whenever the member returns too late.
+//! - **The member stays silent** for longer than the store's rule of [`Silence`] allows. The leader
+//!   sends each chunk of a snapshot itself, so it knows whether the member can be restoring one.
 //! - **A compaction overtakes the member**, because the log has reached its
 //!   [limit](crate::space::retention), or because the disk is about to refuse proposals. A
 //!   compaction for disk space spares the *essential* members: those that keep up, and those that a
@@ -21,20 +20,13 @@
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
 //! snapshot follows a back-off, which doubles each time. The back-off ends early if the member
 //! becomes essential, or if the load ends.
-//!
-//! The store's [`CatchUps`](raft_rocks::CatchUps) has other rules: it sees only the progress in
-//! raft-rs, and has to guess the state of a transfer by limits that double, whereas a node sees
-//! each response and sends the snapshot itself.
 
 use std::ops::Range;
 
 use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+use raft_rocks::{Restoring, Silence};
 
-use crate::snapshot::SILENT_ELECTIONS_MAX;
 use crate::snapshot::sender::SnapshotSender;
-
-/// The first limit of the silence during a restore, in election timeouts.
-const RESTORE_ELECTIONS: usize = 128;
 
 /// The first and the longest back-off of a member that is too slow, in election timeouts.
 const BACKOFF_MIN: usize = 2;
@@ -56,7 +48,7 @@ enum Phase {
     /// The leader keeps the entries and the snapshot that the member needs.
     Kept,
     /// The member is given up until it responds.
-    Silent { was_restoring: bool },
+    Silent(Restoring),
     /// The member is given up for this many further ticks. Its progress stays in the state
     /// `Snapshot`, in which raft-rs sends it only heartbeats.
     Backoff { ticks: usize },
@@ -69,14 +61,12 @@ pub(super) struct CatchUp {
     /// The id of the member.
     id: u64,
     phase: Phase,
-    /// The ticks since the member's last response, or else since the creation of this record.
-    silent_ticks: usize,
+    /// The time since the member's last response, or else since the creation of this record.
+    silence: Silence,
     has_responded: bool,
     /// Whether the member was a newcomer or had an unacknowledged snapshot at the last tick. The
     /// next index of raft-rs is then only a guess.
     needs_snapshot: bool,
-    /// The limit of the silence during a restore, in election timeouts.
-    restore_elections: usize,
     /// The next back-off in election timeouts, or `None` if the member has not been sent a snapshot
     /// since it last kept up.
     next_backoff: Option<usize>,
@@ -87,10 +77,9 @@ impl CatchUp {
         CatchUp {
             id,
             phase: Phase::Kept,
-            silent_ticks: 0,
+            silence: Silence::default(),
             has_responded: false,
             needs_snapshot: false,
-            restore_elections: RESTORE_ELECTIONS,
             next_backoff: None,
         }
     }
@@ -112,8 +101,7 @@ impl CatchUp {
     /// are enough for its return. It does so well before the member is given up, so that no
     /// compaction falls between this index and [`needed_index`](Self::needed_index).
     pub(super) fn missed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
-        let is_silent = self.silent_ticks >= raft.election_timeout();
-        if !is_silent || self.needs_snapshot {
+        if self.silence.elections() == 0 || self.needs_snapshot {
             return None;
         }
         self.first_missing_index(raft)
@@ -140,15 +128,12 @@ impl CatchUp {
 
     /// Records a response, after which the leader keeps entries for a silent member again.
     pub(super) fn record_response(&mut self) {
-        self.silent_ticks = 0;
+        self.silence.record_response();
         self.has_responded = true;
 
-        if let Phase::Silent { was_restoring } = self.phase {
+        if let Phase::Silent(restoring) = self.phase {
             self.phase = Phase::Kept;
-            // The restore has taken longer than its limit, so give the next one more time.
-            if was_restoring {
-                self.restore_elections = self.restore_elections.saturating_mul(2);
-            }
+            self.silence.record_late_return(restoring);
         }
     }
 
@@ -210,14 +195,14 @@ impl CatchUp {
         raw: &mut RawNode<S>,
         snapshots: &mut SnapshotSender,
     ) {
-        self.silent_ticks += 1;
+        self.silence.tick(raw.raft.election_timeout());
         if let Some(progress) = raw.raft.prs().get(self.id) {
             self.needs_snapshot = snapshots.is_active(progress) || is_newcomer(&raw.raft, progress);
         }
 
         match &mut self.phase {
             Phase::Kept => self.give_up_if_silent(&raw.raft, snapshots),
-            Phase::Silent { .. } => {}
+            Phase::Silent(_) => {}
             Phase::Backoff { ticks: 0 } => self.end_backoff(raw),
             Phase::Backoff { ticks } => *ticks -= 1,
         }
@@ -225,16 +210,16 @@ impl CatchUp {
 
     /// Stops keeping entries and a snapshot for a member whose silence has reached its limit.
     fn give_up_if_silent<S: Storage>(&mut self, raft: &Raft<S>, snapshots: &mut SnapshotSender) {
-        let was_restoring = snapshots.has_sent_all();
-        let elections_max = if was_restoring {
-            self.restore_elections
+        let restoring = if snapshots.has_sent_all() {
+            Restoring::Likely
         } else {
-            SILENT_ELECTIONS_MAX
+            Restoring::No
         };
-        if self.silent_ticks / raft.election_timeout() < elections_max {
+        if !self.silence.is_too_long(restoring) {
             return;
         }
 
+        let elections_max = self.silence.elections_max(restoring);
         log::info!(
             "node {} waits no longer for node {}, which has been silent for {elections_max} \
              election timeouts and may need a snapshot when it returns",
@@ -242,7 +227,7 @@ impl CatchUp {
             self.id
         );
         snapshots.cancel();
-        self.phase = Phase::Silent { was_restoring };
+        self.phase = Phase::Silent(restoring);
     }
 
     /// Ends the back-off, if there is one. The report of a failed snapshot makes raft-rs ask for a

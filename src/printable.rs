@@ -1,10 +1,12 @@
-//! Makes text from arguments, stores and nodes safe for a terminal.
-
-use clap::error::{ContextKind, ContextValue};
+//! Makes text from callers, peers and stores safe for errors, log lines and terminals.
 
 /// Escapes the characters that end a line, control a terminal or reverse the direction of writing.
 ///
 /// The escapes are those of JSON, so a line of JSON keeps its value. A second call changes nothing.
+///
+/// ```
+/// assert_eq!(raft_rocks::printable("a\nb\x1b[2J"), r"a\nb\u001b[2J");
+/// ```
 pub fn printable(text: &str) -> String {
     let mut printed = String::with_capacity(text.len());
     for character in text.chars() {
@@ -19,22 +21,4 @@ pub fn printable(text: &str) -> String {
         }
     }
     printed
-}
-
-/// Escapes the arguments that a usage error quotes.
-pub fn printable_usage_error(mut error: clap::Error) -> clap::Error {
-    for kind in [
-        ContextKind::InvalidArg,
-        ContextKind::InvalidSubcommand,
-        ContextKind::InvalidValue,
-    ] {
-        if let Some(ContextValue::String(text)) = error.get(kind)
-            && printable(text) != *text
-        {
-            error.insert(kind, ContextValue::String(printable(text)));
-            // A tip would quote the argument again.
-            error.insert(ContextKind::Suggested, ContextValue::None);
-        }
-    }
-    error
 }
