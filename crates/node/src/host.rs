@@ -32,6 +32,7 @@ use crate::machine::{MachineResult, StateMachine};
 use crate::membership::destroyed::Replica;
 use crate::mode::Mode;
 use crate::node::DurableNode;
+use crate::ready::Upkeep;
 #[cfg(doc)]
 use crate::{ErrorKind, RowMachine};
 
@@ -95,7 +96,8 @@ pub struct Host<M: StateMachine> {
 
 /// # Inputs and their results
 impl<M: StateMachine> Host<M> {
-    /// Advances the clock of each node, as [`DurableNode::tick`] does.
+    /// Advances the clock of each node, as [`DurableNode::tick`] does. The compactions and snapshots
+    /// of a node that gets only messages wait for this call.
     pub fn tick(&mut self) {
         let logs = self.nodes.iter().map(|node| &node.state.policy.retention);
         let log_bytes = logs.map(|log| log.bytes()).collect();
@@ -116,7 +118,12 @@ impl<M: StateMachine> Host<M> {
     /// [`ErrorKind::InvalidInput`]: the message is for another node or cluster. It was ignored.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         let group = envelope.group();
-        let Ok(node) = self.nodes.make_busy(group) else {
+        let upkeep = if envelope.message().is_some() && !envelope.is_snapshot() {
+            Upkeep::AtNextTick
+        } else {
+            Upkeep::Now
+        };
+        let Ok(node) = self.nodes.make_busy(group, upkeep) else {
             return Ok(());
         };
 
@@ -142,7 +149,7 @@ impl<M: StateMachine> Host<M> {
     /// [`ErrorKind::NotFound`]: the host has no replica of this group. [`ErrorKind::Failed`]: the
     /// group has [stopped](HostEvent::Stopped); the others still run.
     pub fn node(&mut self, group: u64) -> Result<&mut DurableNode<M>> {
-        self.nodes.make_busy(group)
+        self.nodes.make_busy(group, Upkeep::Now)
     }
 
     /// Returns the node of a group, for its status, its machine or its rows.
@@ -197,13 +204,13 @@ impl<M: StateMachine> Host<M> {
     fn run_round(&mut self, send: &mut impl FnMut(Envelope)) -> Result<bool> {
         for group in self.wakes.take_groups() {
             // The write of a group can end after its stop.
-            let _ = self.nodes.make_busy(group);
+            let _ = self.nodes.make_busy(group, Upkeep::AtNextTick);
         }
 
         let mut has_pending_writes = false;
-        self.nodes.handle_busy(|node| {
+        self.nodes.handle_busy(|node, upkeep| {
             let never_pause = || false;
-            let ended = node.handle_readies_as(Mode::Hosted, &mut *send, never_pause)?;
+            let ended = node.handle_readies_as(Mode::Hosted, upkeep, &mut *send, never_pause)?;
             has_pending_writes |= !node.writes.is_empty();
             Ok(ended)
         });

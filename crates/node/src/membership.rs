@@ -33,6 +33,7 @@ use self::handover::Departure;
 use self::identity::Identity;
 use self::roll_call::RollCall;
 use crate::calls::requests::{Outcome, RequestId, Requests};
+use crate::envelope::content::ClusterId;
 use crate::error::{Error, Result};
 use crate::guards;
 use crate::options::{NodeConfig, check_entry_size};
@@ -47,6 +48,8 @@ use crate::replication::followers::Followers;
 /// failure, which stops the node.
 pub(crate) struct Membership {
     pub identity: Identity,
+    /// The [`Identity::cluster_id`], which each sent and received message needs.
+    pub cluster: ClusterId,
     pub data: MembershipRecord,
     pub election: Election,
     pub departure: Departure,
@@ -67,6 +70,7 @@ impl Membership {
         Ok(Membership {
             data: MembershipRecord::load(storage, config.membership_data_bytes_max())?,
             election: Election::new(raft_config, &identity, term, random_number()?),
+            cluster: identity.cluster_id(storage.group_id()),
             identity,
             departure: Departure::default(),
             roll_call: None,

@@ -23,6 +23,7 @@ use crate::machine::comparison::Comparison;
 use crate::membership::data::MembershipData;
 use crate::membership::{Membership, handover};
 use crate::mode::Mode;
+use crate::ready::Upkeep;
 use crate::ready::backlog::{Backlog, Pause};
 use crate::ready::outgoing::HeldMessages;
 use crate::ready::writes::PendingWrites;
@@ -145,8 +146,10 @@ impl<M: StateMachine> DurableNode<M> {
     ///   and refuses to restart. Keep its store, which may have the only copy of some writes.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         self.guarded(|node| {
-            let identity = &mut node.membership.identity;
-            identity.admit(&envelope, node.raw.store())?;
+            let Membership {
+                identity, cluster, ..
+            } = &mut node.membership;
+            identity.admit(&envelope, cluster, node.raw.store())?;
 
             if let Some(id) = envelope.cluster.history_id {
                 let history = &mut node.state.applier.history;
@@ -421,7 +424,7 @@ impl<M: StateMachine> DurableNode<M> {
         send: impl FnMut(Envelope),
         should_pause: impl FnMut() -> bool,
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
-        self.handle_readies_as(Mode::Lone, send, should_pause)
+        self.handle_readies_as(Mode::Lone, Upkeep::Now, send, should_pause)
     }
 
     /// Does the work of `handle_readies_until`. A host must publish the outcomes only after it has
@@ -429,11 +432,13 @@ impl<M: StateMachine> DurableNode<M> {
     pub(crate) fn handle_readies_as(
         &mut self,
         mode: Mode,
+        upkeep: Upkeep,
         mut send: impl FnMut(Envelope),
         mut should_pause: impl FnMut() -> bool,
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
         let result = self.guarded(|node| {
-            node.handle_pending_work(mode, &mut send, &mut Pause::new(&mut should_pause))
+            let mut pause = Pause::new(&mut should_pause);
+            node.handle_pending_work(mode, upkeep, &mut send, &mut pause)
                 .map_err(fuse::into_fatal)
         });
 
@@ -539,9 +544,9 @@ impl<M: StateMachine> DurableNode<M> {
         }
     }
 
-    /// Returns the storage, for [reads](RaftMachineStorage::reader) and backups. Only the node may change its log and states.
-    /// The store refuses other writes to the families of a [`RowMachine`] until the node is
-    /// dropped.
+    /// Returns the storage, for [reads](RaftMachineStorage::reader) and backups. Only the node may
+    /// change its log and states. The store refuses other writes to the families of a [`RowMachine`]
+    /// until the node is dropped.
     pub fn storage(&self) -> &RaftMachineStorage {
         &self.state.storage
     }

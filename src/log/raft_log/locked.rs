@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 use super::memory::{AcceptedWrite, LogMemory};
 use super::part::{Part, total_demand};
 use super::{RaftLog, events};
+use crate::commit::demand::SyncNeed;
 use crate::commit::{Committed, Reserved};
 use crate::db::Db;
 use crate::error::{Error, Reason, Result};
@@ -235,15 +236,48 @@ impl LockedWrite<'_> {
         // Even a write that changes nothing goes through the queue. The state that it repeats may
         // stem from a submitted write that is not durable yet, so it has to wait for that write.
         let committed = reserved.commit(encoded.changes.clone(), encoded.sync)?;
+        self.publish_final(encoded, committed);
+        Ok(())
+    }
+
+    /// Queues a write whose result nobody gets, and publishes its parts in memory.
+    ///
+    /// # Errors
+    /// As [`Reserved::submit`].
+    pub(super) fn submit_detached(
+        &mut self,
+        reserved: Reserved<'_>,
+        encoded: EncodedWrite,
+    ) -> Result<()> {
+        if encoded.sync != SyncNeed::No {
+            return self.submit(reserved, encoded, drop).map(drop);
+        }
+
+        // A write that needs no sync has no entry or snapshot that memory would have to keep until
+        // its acknowledgement. The committer thus need not visit the group, which would move the
+        // group's memory between the caches of two cores.
+        let submitted = reserved.submit(encoded.changes.clone(), encoded.sync, drop);
+        let ticket = submitted.map_err(|(error, _)| error)?;
+        let not_yet_durable = Committed {
+            ticket,
+            durable: false,
+        };
+        self.publish_final(encoded, not_yet_durable);
+        Ok(())
+    }
+
+    /// Publishes the parts of a write that leaves nothing to do at its acknowledgement.
+    #[inline(always)]
+    fn publish_final(&mut self, encoded: EncodedWrite, committed: Committed) {
         let Some(changes) = encoded.changes else {
-            return Ok(());
+            return;
         };
 
         for part in &mut self.parts {
             if let Some(group) = self.groups.get(part.group_position)
                 && let Some(effect) = part.effect.take()
             {
-                group.publish_committed(effect, &changes, committed);
+                group.publish_final(effect, &changes, committed);
             }
         }
 
@@ -253,7 +287,6 @@ impl LockedWrite<'_> {
             }
             self.destroyed.iter().for_each(DestroyedGroup::remove_files);
         }
-        Ok(())
     }
 
     /// Queues the write, publishes its parts in memory and returns its ticket. `on_durable` later
@@ -380,10 +413,10 @@ impl<'a> LockedGroup<'a> {
         encoder.add_write(log.group, &copy_state(), write, None)
     }
 
-    /// Publishes a part that the group commit has already acknowledged. Then trims the entry caches
-    /// to their budget, and deletes the snapshot file that the part has replaced.
+    /// Publishes a part without recording it as pending. Then trims the entry caches to their
+    /// budget, and deletes the snapshot file that the part has replaced.
     #[inline(always)]
-    fn publish_committed(&self, effect: Effect, changes: &Arc<EncodedBatch>, committed: Committed) {
+    fn publish_final(&self, effect: Effect, changes: &Arc<EncodedBatch>, committed: Committed) {
         let mut memory = self.log.shared.memory.write();
         let replaced_file = memory.publish(effect, &self.accepted(changes, committed));
         drop(memory);

@@ -30,6 +30,9 @@ pub(crate) enum Completion<F = fn(Result<()>)> {
     Callback(F),
     /// Like `Callback`, but the write waits in the queue for later ones.
     Deferred(F),
+    /// Like `Deferred`, but nobody gets the result. A failure poisons the store, which reports it to
+    /// all later calls.
+    Detached,
     /// Returns when the write is acknowledged.
     Acknowledged,
     /// Returns when the write and all earlier ones are in the WAL, though not necessarily synced.
@@ -42,7 +45,7 @@ impl<F> Completion<F> {
     fn caller(&self, parts: &[Part<'_>]) -> Caller {
         match self {
             Completion::Blocking | Completion::Callback(_) => Caller::Waits,
-            Completion::Deferred(_) => Caller::Defers,
+            Completion::Deferred(_) | Completion::Detached => Caller::Defers,
             // Leave a synced write to the committer, which gathers concurrent writes for a sync.
             Completion::Acknowledged if parts.iter().any(Part::expects_sync) => Caller::Waits,
             Completion::Acknowledged | Completion::InWal => Caller::Writes,
@@ -94,6 +97,7 @@ impl<'a> Pipeline<'a> {
             Completion::Callback(on_durable) | Completion::Deferred(on_durable) => {
                 return write.submit(reserved, encoded, on_durable).map(drop);
             }
+            Completion::Detached => return write.submit_detached(reserved, encoded),
             Completion::Acknowledged => false,
             Completion::InWal => true,
         };
@@ -197,7 +201,7 @@ impl RaftLog {
         self.run(write, <Completion>::Acknowledged)
     }
 
-    /// Writes with [`Completion::InWal`], or with [`Completion::Deferred`] if `write` allows it.
+    /// Writes with [`Completion::InWal`], or with [`Completion::Detached`] if `write` is deferred.
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
         if !write.is_deferred {
             return self.run(write, <Completion>::InWal);
@@ -206,8 +210,7 @@ impl RaftLog {
         let rare_parts = write.rare_parts.as_deref();
         let has_rows = rare_parts.is_some_and(|parts| !parts.application.is_empty());
 
-        // A failure poisons the store, which reports it to all later calls.
-        self.run(write, <Completion>::Deferred(drop))?;
+        self.run(write, <Completion>::Detached)?;
         if has_rows {
             self.note_deferred_rows();
         }

@@ -7,6 +7,7 @@ use crate::calls::requests::{Outcome, RequestId};
 use crate::error::{Error, Reason, Result};
 use crate::machine::{StateMachine, panic_text};
 use crate::node::DurableNode;
+use crate::ready::Upkeep;
 
 /// A result of [`Host::handle_readies`](super::Host::handle_readies).
 #[derive(Debug)]
@@ -30,14 +31,26 @@ pub enum HostEvent<T> {
     },
 }
 
+type Ended<T> = Vec<(RequestId, Outcome<T>)>;
+
 struct Running<M: StateMachine> {
     node: Box<DurableNode<M>>,
-    is_busy: bool,
+    /// What the node's inputs need besides its Readies, or `None` if it is not busy.
+    due: Option<Upkeep>,
+}
+
+impl<M: StateMachine> Running<M> {
+    /// Notes an input, and returns whether it is the first since the node's last round.
+    fn note_input(&mut self, upkeep: Upkeep) -> bool {
+        let is_first = self.due.is_none();
+        self.due = self.due.max(Some(upkeep));
+        is_first
+    }
 }
 
 /// Invariants:
 /// 1. No group is both running and stopped.
-/// 2. Each running node that `is_busy` is listed in `busy`.
+/// 2. Each running node that has work `due` is listed in `busy`.
 /// 3. Each request of a node that is taken out has its outcome in `events`.
 /// 4. `events` reports only stops of groups that are still stopped.
 pub(super) struct Nodes<M: StateMachine> {
@@ -62,7 +75,7 @@ impl<M: StateMachine> Nodes<M> {
     pub(super) fn insert(&mut self, group: u64, node: DurableNode<M>) {
         let running = Running {
             node: Box::new(node),
-            is_busy: true,
+            due: Some(Upkeep::Now),
         };
         self.forget_stop(group);
         self.running.insert(group, running);
@@ -97,12 +110,12 @@ impl<M: StateMachine> Nodes<M> {
     }
 
     /// Returns a node that is about to get an input, so that the next round visits it.
-    pub(super) fn make_busy(&mut self, group: u64) -> Result<&mut DurableNode<M>> {
+    pub(super) fn make_busy(&mut self, group: u64, upkeep: Upkeep) -> Result<&mut DurableNode<M>> {
         let Some(running) = self.running.get_mut(&group) else {
             return Err(absence(&self.stopped, group));
         };
 
-        if !std::mem::replace(&mut running.is_busy, true) {
+        if running.note_input(upkeep) {
             self.busy.push(group);
         }
         Ok(&mut running.node)
@@ -120,7 +133,7 @@ impl<M: StateMachine> Nodes<M> {
     pub(super) fn input_all(&mut self, mut input: impl FnMut(&mut DurableNode<M>)) {
         let mut failures = Vec::new();
         for (&group, running) in &mut self.running {
-            if !std::mem::replace(&mut running.is_busy, true) {
+            if running.note_input(Upkeep::Now) {
                 self.busy.push(group);
             }
             if let Err(error) = catch_panic(|| input(&mut running.node)) {
@@ -137,7 +150,7 @@ impl<M: StateMachine> Nodes<M> {
     /// for which it fails.
     pub(super) fn handle_busy(
         &mut self,
-        mut handle: impl FnMut(&mut DurableNode<M>) -> Result<Vec<(RequestId, Outcome<M::Output>)>>,
+        mut handle: impl FnMut(&mut DurableNode<M>, Upkeep) -> Result<Ended<M::Output>>,
     ) {
         for group in std::mem::take(&mut self.busy) {
             // The group may have stopped since its input.
@@ -145,8 +158,11 @@ impl<M: StateMachine> Nodes<M> {
                 continue;
             };
 
-            running.is_busy = false;
-            match catch_panic(|| handle(&mut running.node)).flatten() {
+            // A group that was replaced since its input is listed twice.
+            let Some(upkeep) = running.due.take() else {
+                continue;
+            };
+            match catch_panic(|| handle(&mut running.node, upkeep)).flatten() {
                 Ok(ended) => self.add_outcomes(group, ended),
                 Err(error) => self.stop(group, error),
             }
@@ -170,7 +186,7 @@ impl<M: StateMachine> Nodes<M> {
         }
     }
 
-    fn add_outcomes(&mut self, group: u64, ended: Vec<(RequestId, Outcome<M::Output>)>) {
+    fn add_outcomes(&mut self, group: u64, ended: Ended<M::Output>) {
         for (request, outcome) in ended {
             self.events.push(HostEvent::Ended {
                 group,

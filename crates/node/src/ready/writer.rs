@@ -27,6 +27,8 @@ pub(super) struct ReadyWriter<'a, 'o> {
 impl<'a> ReadyWriter<'a, '_> {
     /// Writes a Ready, in the background if it may. That requires a waker and capacity in the write
     /// queue. A snapshot never may, because its restore follows at once.
+    ///
+    /// In the background, a Ready that only raises the commit index is left to [`store_commit`].
     pub(super) fn write(&mut self, ready: &'a Ready) -> Result<()> {
         let storage = self.raft.store();
         let has_snapshot = !ready.snapshot().is_empty() || self.receiver.has_staged();
@@ -39,10 +41,6 @@ impl<'a> ReadyWriter<'a, '_> {
             self.outgoing.hold_messages();
         } else if !ready.entries().is_empty() {
             self.submit(ready, Kind::Commands)?;
-        } else if let Some(hard_state) = ready.hs() {
-            // Only the commit index has changed. Nothing depends on its durability.
-            let batch = storage.batch().set_commit(hard_state.commit);
-            self.mode.prepare(batch).write_unsynced()?;
         }
         Ok(())
     }
@@ -83,6 +81,17 @@ impl<'a> ReadyWriter<'a, '_> {
             ready.entries().iter().any(is_conf_change) || commits_change(raft, ready);
         changes_vote || changes_members || self.membership.has_unwritten_identity()
     }
+}
+
+/// Stores the commit index of a Ready, unless another write has done so. The write of a machine's
+/// changes usually has, because the applied index raises the commit index too. Nothing depends on
+/// the durability of this write.
+pub(super) fn store_commit(storage: &RaftMachineStorage, commit: u64, mode: Mode) -> Result<()> {
+    if storage.hard_state().commit < commit {
+        let batch = storage.batch().set_commit(commit);
+        mode.prepare(batch).write_unsynced()?;
+    }
+    Ok(())
 }
 
 /// Returns whether a Ready raises the commit index past a configuration change that is already in

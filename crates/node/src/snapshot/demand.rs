@@ -53,6 +53,8 @@ impl SnapshotDemand {
     /// Returns whether a follower needs a snapshot. Forgets that even if no snapshot follows,
     /// because raft-rs repeats its request for as long as the follower needs one.
     pub(crate) fn take_need_of_follower(&mut self) -> bool {
-        self.is_needed_by_follower.swap(false, Ordering::Relaxed)
+        // Each call of the node asks, and a load costs less than a swap.
+        let flag = &self.is_needed_by_follower;
+        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Relaxed)
     }
 }

@@ -101,7 +101,8 @@ struct FamilyChanges {
 /// Changes that are not written yet.
 #[derive(Default)]
 pub(super) struct Changes {
-    families: BTreeMap<String, FamilyChanges>,
+    /// The box keeps a node of the map below 1 KiB, above which an allocation costs far more.
+    families: BTreeMap<String, Box<FamilyChanges>>,
     /// The approximate memory of all inserted changes, including those that later ones replaced.
     bytes: usize,
 }
