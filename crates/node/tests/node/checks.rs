@@ -12,9 +12,8 @@ use raft_rocks_node::{
     Context, DataLocation, FrozenState, MachineResult, MachineTester, RowMachine, StateMachine,
 };
 
-use crate::harness::assert_refused;
 use crate::harness::counters::{FAMILY, Machine, Place};
-use crate::harness::group::Group;
+use crate::harness::{Cluster, assert_refused};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Mistake {
@@ -260,8 +259,8 @@ fn check_accepts_a_machine_that_scans_within_a_batch() {
 
 #[test]
 fn scan_sees_the_earlier_commands_of_its_batch() {
-    let mut group = Group::<Queue>::new(&[FAMILY]);
-    let mut tester = MachineTester::with_storage(Queue, group.open(1).0);
+    let mut cluster = Cluster::<Queue>::with_families(&[FAMILY]);
+    let mut tester = MachineTester::with_storage(Queue, cluster.open(1).0);
 
     let outputs = tester.apply_batch(&QUEUE_COMMANDS).unwrap();
 

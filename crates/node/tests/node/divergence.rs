@@ -57,8 +57,8 @@ impl Cluster {
     /// Checks that only node `id` stops, for good, and that the others apply a further command.
     #[track_caller]
     fn assert_only_stop(&mut self, id: u64, evidence: &str) {
-        self.wait_until(|cluster| cluster.member(id).divergence.is_some());
-        let error = self.member(id).divergence.take().unwrap();
+        self.wait_until(|cluster| cluster.member(id).failure.is_some());
+        let error = self.member(id).failure.take().unwrap();
         assert!(error.to_string().contains(evidence), "{error}");
 
         let refusal = self.start(id, Node::restart);
@@ -70,7 +70,7 @@ impl Cluster {
         let count = self.count(leader);
         self.propose(leader);
         for other in Vec::from_iter(self.members.keys().copied()) {
-            assert!(self.member(other).divergence.is_none(), "node {other}");
+            assert!(self.member(other).failure.is_none(), "node {other}");
             if other != id {
                 assert_eq!(self.count(other), count + 1);
             }

@@ -12,7 +12,6 @@ use raft_rocks_node::ErrorKind::{Busy, Failed, InvalidInput};
 use raft_rocks_node::{Context, MachineResult, MachineTester, StateMachine};
 
 use crate::harness::counters::{Machine, Place};
-use crate::harness::group::Group;
 use crate::harness::{Cluster, Node, assert_refused, force_new_cluster};
 
 /// Returns a sole voter with five commands, which has neither a snapshot nor an entry.
@@ -188,18 +187,22 @@ impl StateMachine for Batches {
 
 #[test]
 fn failure_at_the_end_of_a_batch_reports_none_of_its_commands() {
-    let mut group = Group::new(&[]);
-    group.bootstrap(1, Batches::default);
-    let node = group.node(1);
+    let mut cluster = Cluster::with_families(&[]);
+    cluster.bootstrap_with(1, Batches::default);
+    let node = cluster.node(1);
     let applied_index = node.status().applied_index;
 
     node.propose("x").unwrap();
     node.propose("fail").unwrap();
-    group.settle();
+    cluster.settle();
 
-    assert!(group.outcomes.is_empty());
-    assert_refused(group.node(1).handle_readies(drop), Failed, "end the batch");
-    assert_eq!(group.node(1).status().applied_index, applied_index);
+    assert!(cluster.shared.outcomes.borrow().is_empty());
+    assert_refused(
+        cluster.node(1).handle_readies(drop),
+        Failed,
+        "end the batch",
+    );
+    assert_eq!(cluster.node(1).status().applied_index, applied_index);
 }
 
 #[test]

@@ -178,8 +178,8 @@ fn simultaneous_campaigns_leave_one_candidate() {
         timeline.cut(leader);
         timeline.run_for(MS);
         for id in followers(timeline, leader) {
-            timeline.host(id).node.report_dead(leader);
-            timeline.host(id).node.campaign();
+            timeline.node(id).report_dead(leader);
+            timeline.node(id).campaign();
             timeline.propose(id, 0);
         }
     });
@@ -408,8 +408,8 @@ fn late_messages_of_elections_depose_no_leader_that_a_majority_hears() {
     timeline.fault = None;
 
     for id in followers(&timeline, leader) {
-        timeline.host(id).node.report_dead(leader);
-        timeline.host(id).node.campaign();
+        timeline.node(id).report_dead(leader);
+        timeline.node(id).campaign();
         timeline.propose(id, 0);
         timeline.run_for(Duration::ZERO);
 
@@ -588,8 +588,8 @@ fn campaigning_voter_does_not_give_way_to_an_overloaded_one_with_a_lower_id() {
         Vec::new()
     }));
     for id in [2, 3] {
-        timeline.host(id).node.report_dead(1);
-        timeline.host(id).node.campaign();
+        timeline.node(id).report_dead(1);
+        timeline.node(id).campaign();
         timeline.propose(id, 0);
     }
     timeline.run_until(|_| requests.borrow().len() == 4);
@@ -635,7 +635,7 @@ fn overloaded_voters_with_equal_logs_campaign_at_the_ordinary_timeout() {
 #[test]
 fn voter_with_a_change_in_its_backlog_campaigns_only_after_that_change() {
     let mut timeline = with_backlogs(&[2]);
-    let node = &mut timeline.host(1).node;
+    let node = timeline.node(1);
     node.change_members(&[(AddLearnerNode, 4)]).unwrap();
     let change_index = node.status().last_index;
     timeline.run_until(|timeline| timeline.status(2).commit_index == change_index);

@@ -192,10 +192,9 @@ fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
 
     // For each response, record its commit index and the number of syncs that precede it.
     let mut reports = Vec::new();
-    cluster
-        .node(2)
-        .handle_readies(|envelope| reports.push((envelope.commit(), store.stats().syncs - before)))
-        .unwrap();
+    cluster.output_to(2, |envelope| {
+        reports.push((envelope.commit(), store.stats().syncs - before));
+    });
 
     assert_eq!(reports, [(FIRST_PROPOSAL_INDEX, 1)]);
 }

@@ -15,7 +15,6 @@ use raft_rocks_node::{
 use crate::common::deadline::LoopDeadline;
 use crate::common::{snapshot_files, unsynced};
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
-use crate::harness::group::Group;
 use crate::harness::setup::{MIB, Setup, scaled};
 use crate::harness::{Cluster, Node, assert_refused, force_new_cluster};
 use crate::heap::peak_bytes;
@@ -330,14 +329,13 @@ impl StateMachine for Register {
 #[test]
 fn state_may_have_the_form_of_a_snapshot_reference() {
     let state = SnapshotReference::default().to_bytes();
-    let mut group = Group::new(&[]);
-    group.distant.push(2);
-    group.bootstrap(1, || Register(state.clone()));
+    let mut cluster = Cluster::with_families(&[]);
+    cluster.bootstrap_with(1, || Register(state.clone()));
 
-    group.join(2, Register(Vec::new()));
-    assert_eq!(group.node(2).machine().0, state);
+    cluster.join_with(2, Register(Vec::new()));
+    assert_eq!(cluster.node(2).machine().0, state);
 
-    let (storage, mut config) = group.open(1);
+    let (storage, mut config) = cluster.open(1);
     config.cluster = "forced".to_owned();
     let forced = DurableNode::force_new_cluster(storage, config, Register(Vec::new()), 100);
     assert_eq!(forced.unwrap().machine().0, state);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rocks_node::{Context, FrozenState, MachineResult, StateMachine};
 
-use crate::harness::group::Group;
+use crate::harness::Cluster;
 
 /// A machine without a state, whose second snapshot fails. The first one is that of the bootstrap.
 #[derive(Clone)]
@@ -65,15 +65,20 @@ fn snapshot_is_postponed_for_a_full_disk_or_quota_and_no_other_error() {
                 freezes,
                 snapshots: Arc::default(),
             };
-            let mut group = Group::new(&[]);
-            group.bootstrap(1, || machine.clone());
+            let mut cluster = Cluster::with_families(&[]);
+            cluster.bootstrap_with(1, || machine.clone());
 
-            group.join(2, machine.clone());
-            group.wait_seconds(10);
+            cluster.join_with(2, machine.clone());
+            cluster.wait_seconds(10);
 
-            let has_joined = group.node(2).storage().applied_index() > 0;
-            assert_eq!(has_joined, is_postponed, "{failure}: {:?}", group.errors);
-            assert_eq!(group.errors.is_empty(), is_postponed, "{failure}");
+            let has_joined = cluster.node(2).storage().applied_index() > 0;
+            assert_eq!(
+                has_joined,
+                is_postponed,
+                "{failure}: {:?}",
+                cluster.errors()
+            );
+            assert_eq!(cluster.errors().is_empty(), is_postponed, "{failure}");
         }
     }
 }

@@ -18,7 +18,6 @@ use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::{copy_live, logging, snapshot};
 use crate::harness::counters::{FAMILY, Place};
-use crate::harness::group::Group;
 use crate::harness::probe::IMPORT_MODULE;
 use crate::harness::setup::{MIB, Setup};
 use crate::harness::wire::envelope_of;
@@ -70,25 +69,25 @@ impl RowMachine for Tables {
 
 /// Returns a group whose node 3 has the key `old` in two families, and is stopped. The others have
 /// deleted these keys, applied `commands`, and compacted their logs.
-fn with_absent_member(commands: &[&str]) -> Group<Tables> {
-    let mut group = Group::new(FAMILIES);
-    group.config.kept_entries = Some(0);
-    group.bootstrap(3, || tables(3));
-    group.apply("a old 1");
-    group.apply("b old 1");
+fn with_absent_member(commands: &[&str]) -> Cluster<Tables> {
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.setup.config.kept_entries = Some(0);
+    cluster.bootstrap_with(3, || tables(3));
+    cluster.apply("a old 1");
+    cluster.apply("b old 1");
 
-    group.nodes.remove(&3);
-    group.wait_seconds(17);
+    cluster.stop(3);
+    cluster.wait_seconds(17);
     for command in ["a old", "b old"].iter().chain(commands) {
-        group.apply(*command);
+        cluster.apply(*command);
     }
-    group
+    cluster
 }
 
-fn has_rows_of_leader(group: &Group<Tables>, id: u64) -> bool {
+fn has_rows_of_leader(cluster: &Cluster<Tables>, id: u64) -> bool {
     FAMILIES
         .iter()
-        .all(|family| group.rows(id, family) == group.rows(1, family))
+        .all(|family| cluster.rows(id, family) == cluster.rows(1, family))
 }
 
 /// The member has an older version, which lacks the empty third family. The snapshot has an empty
@@ -96,61 +95,61 @@ fn has_rows_of_leader(group: &Group<Tables>, id: u64) -> bool {
 #[test]
 fn restore_replaces_all_owned_rows_and_is_followed_by_a_reload() {
     for last_command in ["a small 10", "a large 1000000"] {
-        let mut group = with_absent_member(&["a  0", last_command]);
+        let mut cluster = with_absent_member(&["a  0", last_command]);
 
-        group.restart(3, tables(2));
-        group.wait_seconds(1);
+        cluster.restart_with(3, tables(2));
+        cluster.wait_seconds(1);
 
-        assert!(has_rows_of_leader(&group, 3));
-        assert_eq!(group.node(3).machine().reloads, [1, 2]);
+        assert!(has_rows_of_leader(&cluster, 3));
+        assert_eq!(cluster.node(3).machine().reloads, [1, 2]);
     }
 }
 
 /// The store refuses such a key only in the application's own writes.
 #[test]
 fn long_key_of_a_committed_command_is_applied_and_restored() {
-    let mut group = Group::new(FAMILIES);
-    group.config.envelope_bytes_max = 2 * KEY_BYTES_MAX;
-    group.bootstrap(1, || tables(1));
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.setup.config.envelope_bytes_max = 2 * KEY_BYTES_MAX;
+    cluster.bootstrap_with(1, || tables(1));
     let key = "k".repeat(KEY_BYTES_MAX as usize + 1);
 
-    group.apply(format!("a {key} 1"));
-    group.join(2, tables(1));
-    group.wait_seconds(3);
+    cluster.apply(format!("a {key} 1"));
+    cluster.join_with(2, tables(1));
+    cluster.wait_seconds(3);
 
-    assert!(group.errors.is_empty(), "{:?}", group.errors);
-    assert!(group.snapshot_bytes > 0);
-    assert_eq!(group.rows(2, "a").len(), 1);
-    assert!(has_rows_of_leader(&group, 2));
+    assert!(cluster.errors().is_empty(), "{:?}", cluster.errors());
+    assert!(cluster.snapshot_bytes() > 0);
+    assert_eq!(cluster.rows(2, "a").len(), 1);
+    assert!(has_rows_of_leader(&cluster, 2));
 }
 
 #[test]
 fn snapshot_with_an_unknown_family_stops_the_node_and_keeps_its_rows() {
     for command in ["c small 10", "c large 1000000"] {
-        let mut group = with_absent_member(&[command]);
-        group.restart(3, tables(2));
-        group.wait_seconds(1);
+        let mut cluster = with_absent_member(&[command]);
+        cluster.restart_with(3, tables(2));
+        cluster.wait_seconds(1);
         assert_refused(
-            Err::<(), _>(group.errors.remove(&3).unwrap()),
+            Err::<(), _>(cluster.member(3).failure.take().unwrap()),
             Failed,
             "\"c\"",
         );
 
         // The snapshot was not installed, so even the old version starts again.
-        group.restart(3, tables(2));
-        assert_eq!(group.rows(3, "b").len(), 1);
+        cluster.restart_with(3, tables(2));
+        assert_eq!(cluster.rows(3, "b").len(), 1);
 
-        group.restart(3, tables(3));
-        group.wait_seconds(3);
-        assert!(has_rows_of_leader(&group, 3));
+        cluster.restart_with(3, tables(3));
+        cluster.wait_seconds(3);
+        assert!(has_rows_of_leader(&cluster, 3));
     }
 }
 
 #[test]
 fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
-    let mut group = with_absent_member(&[]);
+    let mut cluster = with_absent_member(&[]);
     for (data, advice) in [("RRROWS\0\x02", "version 2"), ("{}", "no export of rows")] {
-        group.restart(3, tables(2));
+        cluster.restart_with(3, tables(2));
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
         message.from = 1;
@@ -159,22 +158,22 @@ fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
 
         // The node does not look at the snapshot of an earlier term.
         message.term = 1;
-        group.node(3).step(envelope_of(message.clone())).unwrap();
+        cluster.node(3).step(envelope_of(message.clone())).unwrap();
 
         message.term = 2;
         message.mut_snapshot().mut_metadata().term = 2;
 
         let envelope = envelope_of(message);
-        assert_refused(group.node(3).step(envelope), Failed, advice);
-        assert_eq!(group.rows(3, "a").len(), 1);
+        assert_refused(cluster.node(3).step(envelope), Failed, advice);
+        assert_eq!(cluster.rows(3, "a").len(), 1);
     }
 }
 
 /// The restore has four writes: the deletion, two parts of the first family, and the third family.
 fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one(effort: Effort) {
     for writes in effort.choose(2..=2, 1..=4) {
-        let mut group = with_absent_member(&["a 1 5000000", "a 2 1", "c 1 1"]);
-        group.restart(3, tables(3));
+        let mut cluster = with_absent_member(&["a 1 5000000", "a 2 1", "c 1 1"]);
+        cluster.restart_with(3, tables(3));
         let writes_left = Cell::new(writes);
         logging::listen(move |record| {
             if record.target() == IMPORT_MODULE {
@@ -182,15 +181,16 @@ fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one(effort: Effor
                 assert_ne!(writes_left.get(), 0, "a planned panic");
             }
         });
-        catch_unwind(AssertUnwindSafe(|| group.wait_seconds(1))).unwrap_err();
+        catch_unwind(AssertUnwindSafe(|| cluster.wait_seconds(1))).unwrap_err();
 
-        let image = group.dirs[&3].with_extension("killed");
-        copy_live(group.nodes[&3].storage().store(), &group.dirs[&3], &image);
-        group.nodes.remove(&3);
-        raft_rocks_testkit::roll_back(&group.dirs[&3], &image).unwrap();
-        group.restart(3, tables(3));
+        let dir = cluster.dir(3);
+        let image = dir.with_extension("killed");
+        copy_live(cluster.get(3).storage().store(), &dir, &image);
+        cluster.stop(3);
+        raft_rocks_testkit::roll_back(&dir, &image).unwrap();
+        cluster.restart_with(3, tables(3));
 
-        assert!(has_rows_of_leader(&group, 3));
+        assert!(has_rows_of_leader(&cluster, 3));
     }
 }
 brief_and_thorough!(kill_after_any_write_of_a_restore_is_followed_by_a_complete_one);
@@ -218,22 +218,22 @@ fn job_writes_the_rows_from_the_time_of_its_freeze() {
 /// The scan begins only after later commands, and after the node has stopped.
 #[test]
 fn pinned_reader_scans_the_state_of_its_read_on_another_thread() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(3, || tables(1));
-    group.apply("a deleted 1");
-    group.apply("a replaced 1");
-    let expected = group.rows(1, "a");
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(3, || tables(1));
+    cluster.apply("a deleted 1");
+    cluster.apply("a replaced 1");
+    let expected = cluster.rows(1, "a");
 
-    let read = group.node(2).read();
-    group.settle();
-    assert_eq!(group.outcomes[&read], Outcome::Readable);
-    let reader = group.node(2).storage().store().pinned_reader();
+    let read = cluster.node(2).read();
+    cluster.settle();
+    assert_eq!(cluster.outcome(read).unwrap(), Outcome::Readable);
+    let reader = cluster.node(2).storage().store().pinned_reader();
 
     for command in ["a deleted", "a replaced 2", "a new 1"] {
-        group.apply(command);
+        cluster.apply(command);
     }
-    assert_ne!(group.rows(2, "a"), expected);
-    group.nodes.clear();
+    assert_ne!(cluster.rows(2, "a"), expected);
+    cluster.members.clear();
 
     let scan = thread::spawn(move || {
         let forward = reader.scan("a", ..).unwrap().map(Result::unwrap);
@@ -275,8 +275,8 @@ fn machine_with_its_own_snapshots_can_become_a_row_machine() {
 
 #[test]
 fn start_refuses_families_that_are_missing_or_have_an_owner() {
-    let mut group = Group::<Tables>::new(&FAMILIES[..2]);
-    let (storage, config) = group.open(1);
+    let mut cluster = Cluster::<Tables>::with_families(&FAMILIES[..2]);
+    let (storage, config) = cluster.open(1);
     let start = |id, machine| {
         DurableNode::bootstrap(storage.store().group(id)?, config.clone(), machine, &[1])
     };
@@ -304,10 +304,10 @@ fn start_refuses_families_that_are_missing_or_have_an_owner() {
 /// Regression: the restore of a joining group replaced the rows of a stopped one.
 #[test]
 fn stopped_group_keeps_its_families_after_a_reopen() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(1));
-    group.apply("a key 1");
-    let (storage, config) = group.open(1);
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(1));
+    cluster.apply("a key 1");
+    let (storage, config) = cluster.open(1);
     let other = storage.store().group(7).unwrap();
     let refuse = |start: fn(_, _, _) -> raft_rocks_node::Result<DurableNode<Tables>>| {
         let result = start(other.clone(), config.clone(), tables(2));
@@ -333,9 +333,9 @@ fn stopped_group_keeps_its_families_after_a_reopen() {
 /// Regression: the local rows of one member became a part of its replica.
 #[test]
 fn restart_refuses_to_add_a_family_that_has_local_rows() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(1));
-    let (storage, config) = group.open(1);
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(1));
+    let (storage, config) = cluster.open(1);
     let restart = |machine| DurableNode::restart(storage.clone(), config.clone(), machine);
     storage.batch().put("b", "local", "").write().unwrap();
 
@@ -351,11 +351,11 @@ const OWNED_BY_GROUP_0: &str = "\"a\" is claimed by group 0";
 /// Regression: such writes were accepted, and the replicas differed.
 #[test]
 fn writes_to_the_families_of_a_running_node_are_refused() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(1));
-    group.apply("a key 1");
-    let rows = group.rows(1, "a");
-    let own = group.node(1).storage().clone();
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(1));
+    cluster.apply("a key 1");
+    let rows = cluster.rows(1, "a");
+    let own = cluster.node(1).storage().clone();
     let store = own.store();
     let changes: [fn(Batch) -> Batch; 3] = [
         |batch| batch.put("a", "key", "local"),
@@ -381,13 +381,13 @@ fn writes_to_the_families_of_a_running_node_are_refused() {
         let mut tester = MachineTester::with_storage(tables(1), storage);
         assert_refused(tester.apply("a key"), InvalidInput, OWNED_BY_GROUP_0);
     }
-    assert_eq!(group.rows(1, "a"), rows);
-    assert_eq!(group.rows(1, "b"), []);
+    assert_eq!(cluster.rows(1, "a"), rows);
+    assert_eq!(cluster.rows(1, "b"), []);
 
     // The node still works, and holds only its own family, until it stops.
-    group.apply("a key");
+    cluster.apply("a key");
     own.batch().put("b", "local", "").write().unwrap();
-    group.nodes.clear();
+    cluster.members.clear();
     own.batch().put("a", "local", "").write().unwrap();
 }
 
@@ -398,8 +398,8 @@ fn write_that_races_with_a_start_is_refused_or_precedes_the_reload() {
     const BATCH_ROWS: usize = 2000;
 
     for _ in 0..10 {
-        let mut group = Group::<Tables>::new(FAMILIES);
-        let (storage, config) = group.open(1);
+        let mut cluster = Cluster::<Tables>::with_families(FAMILIES);
+        let (storage, config) = cluster.open(1);
         let other = storage.store().group(7).unwrap();
         let (sender, next_batch) = sync_channel(0);
         let writer = thread::spawn(move || {
@@ -426,15 +426,15 @@ fn write_that_races_with_a_start_is_refused_or_precedes_the_reload() {
 /// Regression: after a rollback, the node's snapshots silently lacked the rows of the new family.
 #[test]
 fn start_refuses_to_give_up_a_family_that_has_rows() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(3));
-    group.apply("b key 1");
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(3));
+    cluster.apply("b key 1");
 
     // The older versions do not know the later families in their options either.
-    group.options.column_families.pop();
-    group.restart(1, tables(2));
-    group.options.column_families.pop();
-    let (storage, config) = group.open(1);
+    cluster.setup.options.column_families.pop();
+    cluster.restart_with(1, tables(2));
+    cluster.setup.options.column_families.pop();
+    let (storage, config) = cluster.open(1);
 
     assert_refused(
         DurableNode::restart(storage, config, tables(1)),
@@ -445,23 +445,23 @@ fn start_refuses_to_give_up_a_family_that_has_rows() {
 
 #[test]
 fn change_of_a_family_that_the_machine_does_not_name_stops_the_node() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(1));
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(1));
 
-    group.node(1).propose("b key 1").unwrap();
+    cluster.node(1).propose("b key 1").unwrap();
 
     assert_refused(
-        group.node(1).handle_readies(drop),
+        cluster.node(1).handle_readies(drop),
         Failed,
         "RowMachine::families",
     );
-    assert_eq!(group.rows(1, "b"), []);
+    assert_eq!(cluster.rows(1, "b"), []);
 }
 
 #[test]
 fn format_is_stable_and_each_truncation_is_refused() {
-    let mut group = Group::<Tables>::new(FAMILIES);
-    let mut tester = MachineTester::with_storage(tables(3), group.open(1).0);
+    let mut cluster = Cluster::<Tables>::with_families(FAMILIES);
+    let mut tester = MachineTester::with_storage(tables(3), cluster.open(1).0);
     tester.apply("b key 0").unwrap();
 
     let bytes = tester.snapshot().unwrap();
@@ -475,21 +475,21 @@ fn format_is_stable_and_each_truncation_is_refused() {
 
 #[test]
 fn snapshot_of_text_is_compressed() {
-    let mut group = Group::new(FAMILIES);
-    group.bootstrap(1, || tables(1));
-    group.apply(format!("a {} 0", "text".repeat(MIB as usize / 4)));
+    let mut cluster = Cluster::with_families(FAMILIES);
+    cluster.bootstrap_with(1, || tables(1));
+    cluster.apply(format!("a {} 0", "text".repeat(MIB as usize / 4)));
 
-    group.join(2, tables(1));
+    cluster.join_with(2, tables(1));
 
-    assert!(has_rows_of_leader(&group, 2));
-    assert!(group.snapshot_bytes < MIB / 10);
+    assert!(has_rows_of_leader(&cluster, 2));
+    assert!(cluster.snapshot_bytes() < MIB / 10);
 }
 
 /// The third family is not the machine's, so its row does not count.
 #[test]
 fn join_is_refused_while_the_families_of_the_machine_have_rows() {
-    let mut group = Group::<Tables>::new(FAMILIES);
-    let (storage, config) = group.open(2);
+    let mut cluster = Cluster::<Tables>::with_families(FAMILIES);
+    let (storage, config) = cluster.open(2);
     let batch = storage.batch().put("b", "key", "kept").put("c", "key", "");
     batch.write().unwrap();
 

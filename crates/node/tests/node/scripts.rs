@@ -11,15 +11,11 @@ use std::io::{Read, Write};
 
 use goldenscript::{Command, Runner};
 use raft::eraftpb::{ConfChangeType, Entry, EntryType, Message, MessageType};
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_node::{
-    Context, DurableNode, Envelope, MachineResult, NodeConfig, RequestId, StateMachine,
-};
-use raft_rocks_testkit::{scratch, small_files};
-use tempfile::TempDir;
+use raft_rocks_node::{Context, DurableNode, Envelope, MachineResult, RequestId, StateMachine};
 
-use crate::harness::ELECTION_TICKS;
+use crate::harness::network::Network;
 use crate::harness::wire::Inspect;
+use crate::harness::{Cluster, ELECTION_TICKS};
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
@@ -87,31 +83,25 @@ enum Step {
     Status,
 }
 
-struct Cluster {
-    nodes: BTreeMap<u64, DurableNode<Text>>,
-    in_flight: Vec<Envelope>,
+/// Runs the steps of one script.
+struct Script {
+    cluster: Cluster<Text>,
     /// The description of each request without an outcome.
     requests: BTreeMap<RequestId, String>,
     /// The output of the current command.
     lines: Vec<String>,
-    root: TempDir,
 }
 
-impl Cluster {
+impl Script {
     fn perform(&mut self, step: &Step) -> ScriptResult<()> {
         match *step {
-            Step::Bootstrap(count) => self.bootstrap(count)?,
+            Step::Bootstrap(count) => self.cluster.start_voters(count, Text::default),
             Step::Join(id) => {
-                let node = DurableNode::join(self.storage(id)?, config(id), Text::default())?;
-                self.start(id, node)?;
+                let join = |storage, config| DurableNode::join(storage, config, Text::default());
+                self.cluster.start_with(id, join);
             }
-            Step::Kill(id) => {
-                self.nodes.remove(&id);
-            }
-            Step::Restart(id) => {
-                let node = DurableNode::restart(self.storage(id)?, config(id), Text::default())?;
-                self.start(id, node)?;
-            }
+            Step::Kill(id) => self.cluster.stop(id),
+            Step::Restart(id) => self.cluster.restart_with(id, Text::default()),
 
             Step::Campaign(id) => self.node(id).campaign(),
             Step::Propose(id, ref command) => {
@@ -134,50 +124,34 @@ impl Cluster {
             Step::Compact(id) => self.node(id).compact_all()?,
 
             Step::Tick(id, ticks) => {
+                self.node(id).set_election_timeout(ELECTION_TICKS)?;
                 for _ in 0..ticks {
                     self.node(id).tick();
                     self.handle_readies()?;
                 }
             }
-            Step::Deliver => self.deliver()?,
+            Step::Deliver => _ = self.cluster.deliver_all(),
             Step::Settle => {
-                while !self.in_flight.is_empty() {
-                    self.deliver()?;
+                while self.cluster.deliver_all() {
                     self.handle_readies()?;
 
                     // A leader sends a snapshot in the call after the one that has created it.
                     self.handle_readies()?;
                 }
             }
-            Step::Lose => self.in_flight.clear(),
-            Step::Status => self.lines.extend(self.nodes.values().map(describe_node)),
+            Step::Lose => *self.cluster.network() = Network::default(),
+            Step::Status => {
+                for id in self.cluster.running() {
+                    self.lines.push(describe_node(self.cluster.get(id)));
+                }
+            }
         }
 
         self.handle_readies()
     }
 
     fn node(&mut self, id: u64) -> &mut DurableNode<Text> {
-        self.nodes.get_mut(&id).expect("a running node")
-    }
-
-    fn storage(&self, id: u64) -> raft_rocks::Result<RaftMachineStorage> {
-        RaftMachineStorage::open_or_create(self.root.path().join(id.to_string()), small_files())
-    }
-
-    fn bootstrap(&mut self, count: u64) -> ScriptResult<()> {
-        let voters = Vec::from_iter(1..=count);
-        for &id in &voters {
-            let storage = self.storage(id)?;
-            let node = DurableNode::bootstrap(storage, config(id), Text::default(), &voters)?;
-            self.start(id, node)?;
-        }
-        Ok(())
-    }
-
-    fn start(&mut self, id: u64, mut node: DurableNode<Text>) -> ScriptResult<()> {
-        node.set_election_timeout(ELECTION_TICKS)?;
-        self.nodes.insert(id, node);
-        Ok(())
+        self.cluster.node(id)
     }
 
     fn change(&mut self, leader: u64, change: ConfChangeType, member: u64) -> ScriptResult<()> {
@@ -186,20 +160,13 @@ impl Cluster {
         Ok(())
     }
 
-    fn deliver(&mut self) -> ScriptResult<()> {
-        for envelope in std::mem::take(&mut self.in_flight) {
-            if let Some(receiver) = self.nodes.get_mut(&envelope.to()) {
-                receiver.step(envelope)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Lets each node do its work, and shows its messages and outcomes.
     fn handle_readies(&mut self) -> ScriptResult<()> {
-        for (id, node) in &mut self.nodes {
+        for id in self.cluster.running() {
             let mut sent = Vec::new();
-            let outcomes = node.handle_readies(|envelope| sent.push(envelope))?;
+            let outcomes = self
+                .node(id)
+                .handle_readies(|envelope| sent.push(envelope))?;
 
             // raft-rs visits the members in the order of a hash map.
             sent.sort_by_key(Envelope::to);
@@ -207,7 +174,7 @@ impl Cluster {
                 let message = describe_envelope(&envelope);
                 self.lines
                     .push(format!("{id} -> {}  {message}", envelope.to()));
-                self.in_flight.push(envelope);
+                self.cluster.network().send(id, envelope);
             }
 
             for (request, outcome) in outcomes {
@@ -220,17 +187,13 @@ impl Cluster {
     }
 }
 
-impl Runner for Cluster {
+impl Runner for Script {
     type Command = Step;
 
     fn run(&mut self, step: &Step, _: &goldenscript::Context) -> ScriptResult<String> {
         self.perform(step)?;
         Ok(std::mem::take(&mut self.lines).join("\n"))
     }
-}
-
-fn config(id: u64) -> NodeConfig {
-    NodeConfig::new("scripts", id)
 }
 
 fn describe_node(node: &DurableNode<Text>) -> String {
@@ -322,14 +285,13 @@ fn text_of(command: &[u8]) -> String {
 #[test]
 fn scripts_have_their_results() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/scripts");
-    for script in std::fs::read_dir(dir).unwrap() {
-        let mut cluster = Cluster {
-            nodes: BTreeMap::new(),
-            in_flight: Vec::new(),
+    for file in std::fs::read_dir(dir).unwrap() {
+        let mut script = Script {
+            cluster: Cluster::with_families(&[]),
             requests: BTreeMap::new(),
             lines: Vec::new(),
-            root: scratch().unwrap(),
         };
-        goldenscript::run(&mut cluster, script.unwrap().path()).unwrap();
+        script.cluster.setup.has_waker = false;
+        goldenscript::run(&mut script, file.unwrap().path()).unwrap();
     }
 }

@@ -6,7 +6,6 @@ use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::{Context, MachineResult, Outcome, Role, RowMachine};
 
 use crate::harness::counters::Place;
-use crate::harness::group::Group;
 use crate::harness::setup::MIB;
 use crate::harness::{Cluster, Node, assert_refused};
 
@@ -43,17 +42,17 @@ fn unwatched(version: u32) -> Names {
     Names { version, changes }
 }
 
-fn group_of_version_2() -> Group<Names> {
-    let mut group = Group::new(&[NAMES]);
-    group.bootstrap(3, || unwatched(2));
-    group
+fn cluster_of_version_2() -> Cluster<Names> {
+    let mut cluster = Cluster::with_families(&[NAMES]);
+    cluster.bootstrap_with(3, || unwatched(2));
+    cluster
 }
 
 #[test]
 fn watcher_on_a_follower_finds_the_row_of_each_change() {
-    let mut group = group_of_version_2();
+    let mut cluster = cluster_of_version_2();
     let (changes, watched) = channel();
-    group.restart(
+    cluster.restart_with(
         3,
         Names {
             version: 2,
@@ -61,12 +60,12 @@ fn watcher_on_a_follower_finds_the_row_of_each_change() {
         },
     );
     for number in 0..1000 {
-        group.node(1).propose(number.to_string()).unwrap();
+        cluster.node(1).propose(number.to_string()).unwrap();
     }
 
     let mut found = 0;
-    while group.exchange() {
-        let database = group.node(3).storage().store().database();
+    while cluster.exchange() {
+        let database = cluster.node(3).storage().store().database();
         while let Ok(name) = watched.try_recv() {
             found += usize::from(database.get(NAMES, name).unwrap().is_some());
         }
@@ -78,26 +77,26 @@ fn watcher_on_a_follower_finds_the_row_of_each_change() {
 /// The leader acknowledges a command, and fails before the followers learn of its commit.
 #[test]
 fn leading_term_waits_for_the_commands_of_earlier_terms() {
-    let mut group = group_of_version_2();
-    group.node(1).propose("alice").unwrap();
-    group.exchange();
-    group.exchange();
-    assert_eq!(group.node(1).handle_readies(drop).unwrap().len(), 1);
-    group.nodes.remove(&1);
+    let mut cluster = cluster_of_version_2();
+    cluster.node(1).propose("alice").unwrap();
+    cluster.exchange();
+    cluster.exchange();
+    assert_eq!(cluster.node(1).handle_readies(drop).unwrap().len(), 1);
+    cluster.stop(1);
 
     // Without a leader, the restarted node grants its vote at once.
-    group.restart(3, unwatched(2));
-    group.node(2).campaign();
-    while group.node(2).status().role != Role::Leader {
-        assert!(group.exchange());
+    cluster.restart_with(3, unwatched(2));
+    cluster.node(2).campaign();
+    while cluster.node(2).status().role != Role::Leader {
+        assert!(cluster.exchange());
     }
-    assert_eq!(group.rows(2, NAMES), []);
-    assert_eq!(group.node(2).leading_term(), None);
+    assert_eq!(cluster.rows(2, NAMES), []);
+    assert_eq!(cluster.node(2).leading_term(), None);
 
-    group.settle();
-    assert_eq!(group.rows(2, NAMES).len(), 1);
+    cluster.settle();
+    assert_eq!(cluster.rows(2, NAMES).len(), 1);
     assert_eq!(
-        [2, 3].map(|id| group.node(id).leading_term()),
+        [2, 3].map(|id| cluster.node(id).leading_term()),
         [Some(3), None]
     );
 }
@@ -107,18 +106,26 @@ fn leading_term_waits_for_the_commands_of_earlier_terms() {
 /// Regression: the guide advised to refuse it in the output, and the replicas diverged.
 #[test]
 fn old_version_stops_at_a_new_command_and_is_right_after_its_upgrade() {
-    let mut group = group_of_version_2();
-    group.restart(3, unwatched(1));
+    let mut cluster = cluster_of_version_2();
+    cluster.restart_with(3, unwatched(1));
 
-    group.apply("alice");
-    group.apply("!forget");
-    group.apply("bob");
-    assert!(group.errors[&3].to_string().contains("does not know"));
+    cluster.apply("alice");
+    cluster.apply("!forget");
+    cluster.apply("bob");
+    assert!(
+        cluster
+            .member(3)
+            .failure
+            .as_ref()
+            .unwrap()
+            .to_string()
+            .contains("does not know")
+    );
 
-    group.restart(3, unwatched(2));
-    group.wait_seconds(1);
-    assert_eq!([1, 2, 3].map(|id| group.rows(id, NAMES).len()), [1; 3]);
-    assert_eq!(group.rows(3, NAMES), group.rows(1, NAMES));
+    cluster.restart_with(3, unwatched(2));
+    cluster.wait_seconds(1);
+    assert_eq!([1, 2, 3].map(|id| cluster.rows(id, NAMES).len()), [1; 3]);
+    assert_eq!(cluster.rows(3, NAMES), cluster.rows(1, NAMES));
 }
 
 /// Two initial members have the same counters, but other bytes in their snapshots.
@@ -176,20 +183,20 @@ impl RowMachine for Queue {
 /// The commands after the restart are applied together, and each must see the earlier ones.
 #[test]
 fn queue_returns_each_job_once_and_in_order() {
-    let mut group = Group::new(&[JOBS]);
-    group.bootstrap(1, || Queue);
-    group.apply("push z");
-    group.restart(1, Queue);
-    group.settle();
+    let mut cluster = Cluster::with_families(&[JOBS]);
+    cluster.bootstrap_with(1, || Queue);
+    cluster.apply("push z");
+    cluster.restart_with(1, Queue);
+    cluster.settle();
 
     let commands = ["push a", "pop", "pop", "pop", "push m", "pop"];
-    let requests = commands.map(|command| group.leader().propose(command).unwrap());
-    group.settle();
+    let requests = commands.map(|command| cluster.leading_node().propose(command).unwrap());
+    cluster.settle();
 
     let jobs = [None, Some("z"), Some("a"), None, None, Some("m")];
     for (request, job) in requests.iter().zip(jobs) {
         assert_eq!(
-            group.outcomes[request],
+            cluster.outcome(*request).unwrap(),
             Outcome::Applied(job.map(Vec::from))
         );
     }

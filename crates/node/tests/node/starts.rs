@@ -11,8 +11,8 @@ use raft_rocks_testkit::scratch;
 
 use crate::common::sole_voter::start;
 use crate::common::unsynced;
-use crate::harness::assert_refused;
-use crate::harness::group::Group;
+use crate::harness::foreign::Stateless;
+use crate::harness::{Cluster, assert_refused};
 
 const FAMILY: &str = "register";
 const KEY: &str = "value";
@@ -49,8 +49,8 @@ impl StateMachine for Register {
     }
 }
 
-fn value(group: &Group<Register>, id: u64) -> Vec<u8> {
-    group.rows(id, FAMILY).remove(0).1.into()
+fn value(cluster: &Cluster<Register>, id: u64) -> Vec<u8> {
+    cluster.rows(id, FAMILY).remove(0).1.into()
 }
 
 /// The reference has the index and the term of the snapshot that the joining node gets.
@@ -65,30 +65,30 @@ fn node_joins_and_restarts_whatever_the_bytes_of_the_snapshot() {
     };
 
     for command in [b"RRROWS is my value".to_vec(), reference.to_bytes()] {
-        let mut group = Group::new(&[FAMILY]);
-        group.bootstrap(1, || Register);
-        group.apply(command.clone());
+        let mut cluster = Cluster::with_families(&[FAMILY]);
+        cluster.bootstrap_with(1, || Register);
+        cluster.apply(command.clone());
 
-        group.join(2, Register);
-        assert_eq!(value(&group, 2), command);
-        let received = group.node(2).storage().snapshot_metadata().unwrap();
+        cluster.join_with(2, Register);
+        assert_eq!(value(&cluster, 2), command);
+        let received = cluster.node(2).storage().snapshot_metadata().unwrap();
         assert_eq!((received.index, received.term), (4, 2));
 
-        group.apply("later");
-        group.restart(2, Register);
-        group.wait_seconds(1);
-        assert_eq!(value(&group, 2), b"later", "{:?}", group.errors);
+        cluster.apply("later");
+        cluster.restart_with(2, Register);
+        cluster.wait_seconds(1);
+        assert_eq!(value(&cluster, 2), b"later", "{:?}", cluster.errors());
     }
 }
 
 /// Regression: the second start took the requests for snapshots away from the first node.
 #[test]
 fn group_with_a_running_node_refuses_each_start_and_still_serves_snapshots() {
-    let mut group = Group::new(&[FAMILY]);
-    group.bootstrap(1, || Register);
-    group.apply("value");
-    let storage = group.node(1).storage().clone();
-    let config = group.config.clone();
+    let mut cluster = Cluster::with_families(&[FAMILY]);
+    cluster.bootstrap_with(1, || Register);
+    cluster.apply("value");
+    let storage = cluster.node(1).storage().clone();
+    let config = cluster.setup.config.clone();
     let mut forced = config.clone();
     forced.cluster = "forced".to_owned();
 
@@ -100,10 +100,10 @@ fn group_with_a_running_node_refuses_each_start_and_still_serves_snapshots() {
     let plain = start(&storage, &raft_config(1), StateIndex::Store);
     assert_refused(plain, InvalidInput, advice);
 
-    group.join(2, Register);
-    assert_eq!(value(&group, 2), b"value");
+    cluster.join_with(2, Register);
+    assert_eq!(value(&cluster, 2), b"value");
 
-    group.nodes.remove(&1);
+    cluster.stop(1);
     DurableNode::restart(storage, config, Register).unwrap();
 }
 
@@ -118,25 +118,6 @@ fn adoption_refuses_the_store_of_another_member() {
 
     assert_refused(adopt(2), InvalidInput, "belongs to node 1");
     adopt(1).unwrap();
-}
-
-/// A machine in memory without a state.
-struct Stateless;
-
-impl StateMachine for Stateless {
-    type Output = ();
-
-    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
 }
 
 #[test]

@@ -8,11 +8,11 @@ use std::ops::Range;
 use fastrand::Rng;
 use raft_rocks::rocksdb::{PerfContext, PerfMetric};
 use raft_rocks::{DatabaseReader, Row, StoreOptions, rocksdb};
-use raft_rocks_node::{Context, MachineResult, Outcome, RowMachine};
+use raft_rocks_node::{Context, MachineResult, RowMachine};
 use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking};
 
-use crate::harness::group::Group;
+use crate::harness::Cluster;
 
 const ROWS: &str = "rows";
 
@@ -35,28 +35,30 @@ impl<T> RowMachine for Script<T> {
 }
 
 /// Returns a sole voter with the default options.
-fn sole_voter<T>(script: fn(u64, &mut Context) -> T) -> Group<Script<T>> {
-    let mut group = Group::new(&[]);
-    group.options = StoreOptions::default().with_column_families([ROWS, LOCAL]);
-    group.bootstrap(1, || Script(script));
-    group
+fn sole_voter<T>(script: fn(u64, &mut Context) -> T) -> Cluster<Script<T>> {
+    let mut cluster = Cluster::with_families(&[]);
+    cluster.setup.options = StoreOptions::default().with_column_families([ROWS, LOCAL]);
+    cluster.bootstrap_with(1, || Script(script));
+    cluster
 }
 
 /// Applies a command for each number, and returns their outputs.
-fn run<T>(group: &mut Group<Script<T>>, numbers: Range<u64>) -> Vec<T> {
+fn run<T>(cluster: &mut Cluster<Script<T>>, numbers: Range<u64>) -> Vec<T> {
     let mut requests = Vec::new();
     for number in numbers {
-        requests.push(group.leader().propose(number.to_be_bytes()).unwrap());
+        requests.push(
+            cluster
+                .leading_node()
+                .propose(number.to_be_bytes())
+                .unwrap(),
+        );
         if number % 50 == 0 {
-            group.settle();
+            cluster.settle();
         }
     }
-    group.settle();
+    cluster.settle();
 
-    let output_of = |request| match group.outcomes.remove(&request) {
-        Some(Outcome::Applied(output)) => output,
-        _ => panic!("a command was not applied: {:?}", group.errors),
-    };
+    let output_of = |request| cluster.take_output(request);
     requests.into_iter().map(output_of).collect()
 }
 
@@ -89,12 +91,12 @@ fn delete_all(context: &mut Context, rows: impl Iterator<Item = raft_rocks::Resu
 /// a debug assertion.
 #[track_caller]
 fn assert_stays_cheap(script: fn(u64, &mut Context)) {
-    let mut group = sole_voter(script);
-    run(&mut group, 0..2000);
+    let mut cluster = sole_voter(script);
+    run(&mut cluster, 0..2000);
 
-    let per_command = count_tombstones(|| run(&mut group, 2000..2500)) / 500;
+    let per_command = count_tombstones(|| run(&mut cluster, 2000..2500)) / 500;
     assert!(per_command < 120, "{per_command} tombstones per command");
-    assert!(group.rows(1, ROWS).len() <= 500);
+    assert!(cluster.rows(1, ROWS).len() <= 500);
 }
 
 #[test]
@@ -158,30 +160,30 @@ fn trimming_of_a_window_passes_few_tombstones() {
 
 #[test]
 fn short_ranges_write_no_sst_file_and_a_long_one_no_tombstone_per_row() {
-    let mut group = sole_voter(|number, context| match number {
+    let mut cluster = sole_voter(|number, context| match number {
         0..2000 => (0..10).for_each(|row| context.put(ROWS, key(number, row), "row")),
         2000..3500 => context.delete_range(ROWS, keys_of(number - 2000)),
         _ => context.delete_range(ROWS, key(1500, 0)..),
     });
 
-    run(&mut group, 0..3500);
-    assert_eq!(group.rows(1, ROWS).len(), 5000);
-    let usage = group.node(1).storage().store().disk_usage().unwrap();
+    run(&mut cluster, 0..3500);
+    assert_eq!(cluster.rows(1, ROWS).len(), 5000);
+    let usage = cluster.node(1).storage().store().disk_usage().unwrap();
     assert_eq!(usage.application_bytes, 0);
 
-    run(&mut group, 3500..3501);
-    let tombstones = count_tombstones(|| assert_eq!(group.rows(1, ROWS), []));
+    run(&mut cluster, 3500..3501);
+    let tombstones = count_tombstones(|| assert_eq!(cluster.rows(1, ROWS), []));
     assert_eq!(tombstones, 15_000);
 }
 
 #[test]
 fn scans_outside_of_apply_cause_a_compaction_while_the_node_is_not_called() {
-    let mut group = sole_voter(|number, context| {
+    let mut cluster = sole_voter(|number, context| {
         context.put(ROWS, key(0, number + 100), "job");
         context.delete(ROWS, key(0, number));
     });
-    run(&mut group, 0..5000);
-    let scan = || count_tombstones(|| assert_eq!(group.rows(1, ROWS).len(), 100));
+    run(&mut cluster, 0..5000);
+    let scan = || count_tombstones(|| assert_eq!(cluster.rows(1, ROWS).len(), 100));
     assert_eq!(scan(), 5000);
 
     until_blocking("the tombstones are gone", || (scan() == 0).then_some(()));
@@ -189,14 +191,14 @@ fn scans_outside_of_apply_cause_a_compaction_while_the_node_is_not_called() {
 
 #[test]
 fn scans_over_a_long_deleted_range_cause_a_compaction() {
-    let mut group = sole_voter(|number, context| match number {
+    let mut cluster = sole_voter(|number, context| match number {
         0 => (0..5001).for_each(|row| context.put(ROWS, key(0, row), "row")),
         _ => context.delete_range(ROWS, ..key(0, 5000)),
     });
-    run(&mut group, 0..2);
+    run(&mut cluster, 0..2);
     let scan = || {
         count(PerfMetric::NextOnMemtableCount, || {
-            assert_eq!(group.rows(1, ROWS).len(), 1)
+            assert_eq!(cluster.rows(1, ROWS).len(), 1)
         })
     };
     assert!(scan() >= 5000);
@@ -206,19 +208,19 @@ fn scans_over_a_long_deleted_range_cause_a_compaction() {
 
 #[test]
 fn scan_of_a_family_with_other_writers_sees_their_rows() {
-    let mut group = sole_voter(|_, context| {
+    let mut cluster = sole_voter(|_, context| {
         let stored = context.stored().unwrap();
         stored.scan(LOCAL, ..).unwrap().count()
     });
-    let storage = group.node(1).storage().clone();
+    let storage = cluster.node(1).storage().clone();
     let deletions = (0..100).fold(storage.batch(), |batch, row| {
         batch.delete(LOCAL, key(0, row))
     });
     deletions.write().unwrap();
-    assert_eq!(run(&mut group, 0..1), [0]);
+    assert_eq!(run(&mut cluster, 0..1), [0]);
 
     storage.batch().put(LOCAL, key(0, 50), "").write().unwrap();
-    assert_eq!(run(&mut group, 1..2), [1]);
+    assert_eq!(run(&mut cluster, 1..2), [1]);
 }
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
@@ -354,42 +356,45 @@ fn random_commands_match_a_map_across_restarts_and_restores(effort: Effort) {
     println!("RAFT_ROCKS_SEED={seed}");
 
     let machine = || Script(|seed, context| Command::draw(seed).apply(context));
-    let mut group = Group::new(&[ROWS]);
-    group.config.kept_entries = Some(0);
-    group.bootstrap(1, machine);
-    group.join(2, machine());
+    let mut cluster = Cluster::with_families(&[ROWS]);
+    cluster.setup.config.kept_entries = Some(0);
+    cluster.bootstrap_with(1, machine);
+    cluster.join_with(2, machine());
     let mut model = BTreeMap::new();
 
     for round in 0..commands / ROUND_LEN {
-        let absent = (round % 4 == 1).then(|| group.nodes.remove(&2).unwrap());
+        let absent = (round % 4 == 1).then(|| cluster.member(2).running.take().unwrap());
         if absent.is_some() {
-            group.wait_seconds(17);
+            cluster.wait_seconds(17);
         }
         if round % 7 == 6 {
-            group.restart(1, machine());
-            group.wait_seconds(3);
+            cluster.restart_with(1, machine());
+            cluster.wait_seconds(3);
         }
 
         let first = seed + round * ROUND_LEN;
-        let outputs = run(&mut group, first..first + ROUND_LEN);
+        let outputs = run(&mut cluster, first..first + ROUND_LEN);
         for (number, rows) in (first..).zip(outputs) {
             assert_eq!(rows, Command::draw(number).apply_to_model(&mut model));
         }
 
         if let Some(node) = absent {
-            group.wait_seconds(17);
-            group.snapshot_bytes = 0;
-            group.nodes.insert(2, node);
-            group.wait_seconds(2);
-            assert!(group.snapshot_bytes > 0, "no restore in round {round}");
+            cluster.wait_seconds(17);
+            cluster.take_traffic(2);
+            cluster.member(2).running = Some(node);
+            cluster.wait_seconds(2);
+            assert!(
+                cluster.take_traffic(2).snapshot_bytes > 0,
+                "no restore in round {round}"
+            );
         }
-        group.wait_seconds(1);
+        cluster.wait_seconds(1);
 
         let expected = model.clone().into_iter();
         let expected = Vec::from_iter(expected.map(|(key, value)| (key.into(), value.into())));
-        assert_eq!(group.rows(1, ROWS), expected);
-        assert_eq!(group.rows(2, ROWS), expected);
-        assert!(group.node(1).status().differences.is_empty());
+        assert_eq!(cluster.rows(1, ROWS), expected);
+        assert_eq!(cluster.rows(2, ROWS), expected);
+        assert!(cluster.node(1).status().differences.is_empty());
     }
 }
 brief_and_thorough!(random_commands_match_a_map_across_restarts_and_restores);

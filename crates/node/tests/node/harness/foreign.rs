@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_node::{Context, DurableNode, ErrorKind, MachineResult, NodeConfig, StateMachine};
 
-/// A machine that accepts any bytes, so that only the node can refuse a store.
-struct Indifferent;
+/// A machine in memory without a state. It accepts any bytes, so only its node can refuse a store.
+pub struct Stateless;
 
-impl StateMachine for Indifferent {
+impl StateMachine for Stateless {
     type Output = ();
 
     fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
@@ -40,7 +40,7 @@ pub fn assert_durable_node_refuses(storage: &RaftMachineStorage, owner: &str) {
         |storage, config, machine| DurableNode::bootstrap(storage, config, machine, &[1]),
     ];
     for start in starts {
-        let Err(error) = start(storage.clone(), NodeConfig::new("test", 1), Indifferent) else {
+        let Err(error) = start(storage.clone(), NodeConfig::new("test", 1), Stateless) else {
             panic!("a node has started on a group of {owner}");
         };
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");

@@ -1,43 +1,49 @@
-//! One node with its directory, and the ways in which it stops and starts.
+//! One node with its directory and its disk.
+
+mod faults;
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
-use std::fs;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, has_node};
-use raft_rocks_testkit::fail_wal_writes;
+use raft_rocks_node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, StateMachine};
 
-use super::counters::{Machine, PLACES, Place};
+use super::counters::Machine;
 use super::disk::{self, RunningSync};
-use super::embed_async::{self, Result};
+use super::embed_async::Result;
 use super::history::History;
 use super::network::{Network, Payload};
 use super::probe::Probe;
-use super::running::Running;
+use super::running::{Ended, Running};
 use super::setup::Setup;
 use super::wire::Inspect;
 
 /// The parts of a cluster that all members use.
-#[derive(Default)]
-pub struct Shared {
+pub struct Shared<T = (u64, u64)> {
     pub history: Option<Rc<RefCell<History>>>,
     pub network: RefCell<Network>,
     /// The entries and snapshots that the `DurableNode`s of a random run have sent.
     pub payload: RefCell<Payload>,
     /// The outcomes of a cluster without a history.
-    pub outcomes: RefCell<BTreeMap<RequestId, Outcome<(u64, u64)>>>,
+    pub outcomes: RefCell<BTreeMap<RequestId, Outcome<T>>>,
     /// How often each kind of event has happened in a random run.
     pub events: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-impl Shared {
+impl<T> Shared<T> {
+    pub fn new(history: Option<History>) -> Self {
+        Shared {
+            history: history.map(|history| Rc::new(RefCell::new(history))),
+            network: RefCell::default(),
+            payload: RefCell::default(),
+            outcomes: RefCell::default(),
+            events: RefCell::default(),
+        }
+    }
+
     pub fn history(&self) -> Ref<'_, History> {
         self.history.as_ref().unwrap().borrow()
     }
@@ -47,32 +53,18 @@ impl Shared {
     }
 }
 
-/// Returns whether an error of a `DurableNode`, or of the store under a plain node, is fatal.
-fn is_fatal(error: &(dyn std::error::Error + 'static)) -> bool {
-    match error.downcast_ref::<raft_rocks_node::Error>() {
-        Some(error) => error.is_fatal(),
-        None => error
-            .downcast_ref()
-            .is_some_and(raft_rocks::Error::is_fatal),
-    }
-}
+/// Judges the result of a node's `handle_readies`, which is `None` after a stop at a stop point.
+pub type Judge<M> = fn(&mut Member<M>, Option<Result<Ended<<M as StateMachine>::Output>>>);
 
-/// A full disk must not excuse a check that has panicked within `apply`.
-fn assert_no_machine_error(error: &(dyn std::error::Error + 'static)) {
-    let cause = error
-        .downcast_ref()
-        .and_then(raft_rocks_node::Error::machine_error);
-    assert!(cause.is_none(), "{error}");
-}
-
-pub struct Member {
+pub struct Member<M: StateMachine = Machine> {
     id: u64,
     /// `None` for a node that joins.
     initial_members: Option<Vec<u64>>,
-    shared: Rc<Shared>,
+    shared: Rc<Shared<M::Output>>,
+    judge: Judge<M>,
     rng: Rng,
     pub setup: Setup,
-    pub running: Option<Running>,
+    pub running: Option<Running<M>>,
     /// The applied index at which the history has last checked the node's data.
     checked_index: Option<u64>,
     /// The store, which can outlive its node.
@@ -88,19 +80,26 @@ pub struct Member {
     pub may_diverge: bool,
     /// Whether the starts of a random run let many entries share a message, and be in flight.
     pub has_wide_limits: bool,
-    /// The error with which the node has stopped in that case.
-    pub divergence: Option<raft_rocks_node::Error>,
+    /// The error with which the node has stopped in that case, or with a test's own machine.
+    pub failure: Option<raft_rocks_node::Error>,
     pub dir: PathBuf,
     /// The file of external data.
     pub data: PathBuf,
 }
 
-impl Member {
-    pub fn new(id: u64, root: &Path, setup: Setup, shared: Rc<Shared>) -> Self {
+impl<M: StateMachine> Member<M> {
+    pub fn new(
+        id: u64,
+        root: &Path,
+        setup: Setup,
+        shared: Rc<Shared<M::Output>>,
+        judge: Judge<M>,
+    ) -> Self {
         Member {
             id,
             initial_members: None,
             shared,
+            judge,
             rng: Rng::with_seed(id),
             setup,
             running: None,
@@ -112,7 +111,7 @@ impl Member {
             stops_after: None,
             may_diverge: false,
             has_wide_limits: false,
-            divergence: None,
+            failure: None,
             dir: root.join(id.to_string()),
             data: root.join(format!("data-{id}")),
         }
@@ -124,24 +123,13 @@ impl Member {
         config
     }
 
-    pub fn machine(&self) -> Machine {
-        let mut machine = Machine::open(self.setup.place, self.data.clone(), self.setup.ballast);
-        machine.can_freeze = self.setup.can_freeze;
-        machine
-    }
-
-    /// Deletes the external data of a stopped node.
-    pub fn lose_data(&self) {
-        let _ = fs::remove_file(&self.data);
-    }
-
     /// Returns the configuration of a running node.
-    pub fn configuration(&self) -> Option<impl PartialEq + use<>> {
+    pub fn configuration(&self) -> Option<impl PartialEq + use<M>> {
         Some(self.running.as_ref()?.raw().raft.prs().conf().clone())
     }
 
     /// Takes a node that the test has started.
-    pub fn run(&mut self, node: DurableNode<Machine>) {
+    pub fn run(&mut self, node: DurableNode<M>) {
         self.probe = Some(Probe::new(
             node.storage().clone(),
             self.shared.history.clone(),
@@ -149,141 +137,11 @@ impl Member {
         self.running = Some(self.with_waker_of_setup(node));
     }
 
-    fn with_waker_of_setup(&self, mut node: DurableNode<Machine>) -> Running {
+    fn with_waker_of_setup(&self, mut node: DurableNode<M>) -> Running<M> {
         if self.setup.has_waker {
             disk::hold_syncs(&mut node);
         }
         Running::Durable(node.into(), BTreeMap::new())
-    }
-
-    /// Creates the store of a node with a random machine, which [`start`](Self::start) runs.
-    pub fn create(&mut self, initial_members: Option<&[u64]>, mut rng: Rng) {
-        let create = || RaftMachineStorage::create(&self.dir, self.setup.options.clone()).unwrap();
-
-        // Sometimes create the store twice, as after a first start that was interrupted.
-        if rng.u8(..16) == 0 {
-            create();
-            self.shared.count("repeated creations");
-        }
-        let storage = create();
-
-        if self.setup.is_plain
-            && let Some(voters) = initial_members
-        {
-            storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
-        }
-        self.initial_members = initial_members.map(Vec::from);
-        self.setup.can_freeze = rng.bool();
-        if self.setup.place != Place::Rows {
-            self.setup.place = rng.choice(PLACES).unwrap();
-        }
-        self.probe = Some(Probe::new(storage, self.shared.history.clone()));
-        self.rng = rng;
-    }
-
-    /// Starts a stopped node. It uses the open store if there is one, even after a failed write.
-    pub fn start(&mut self) {
-        if self.running.is_some() {
-            return;
-        }
-        let id = self.id;
-        let probe = Rc::clone(self.probe.get_or_insert_with(|| {
-            let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone());
-            Probe::new(storage.unwrap(), self.shared.history.clone())
-        }));
-
-        // Each start draws new limits, so that messages and Readies have one entry or many.
-        let mut config = self.config();
-        let chunk_bytes = config.raft.max_size_per_msg;
-        config.raft.max_size_per_msg = self
-            .rng
-            .choice([0, chunk_bytes, chunk_bytes, 100_000])
-            .unwrap();
-        config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
-        config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
-        if self.has_wide_limits {
-            config = self.config();
-            config.raft.max_size_per_msg = 100_000;
-        }
-
-        self.setup.has_waker = self.rng.u8(..3) != 0;
-        if self.setup.commands_per_call.is_some() {
-            self.setup.commands_per_call = self.rng.choice([1, 1, 2, 8, u32::MAX]);
-        }
-
-        let mut points = self.stops_after;
-        let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
-        self.stops_after = points;
-        drop(probe);
-
-        match started {
-            Some(Ok(running)) => {
-                self.shared.history().check_start(id, running.raw().store());
-                self.shared.payload.borrow_mut().record_start(id);
-                self.running = Some(running);
-                self.checked_index = None;
-            }
-            Some(Err(error)) => {
-                assert!(self.is_disk_full, "node {id} does not start: {error}");
-                assert_no_machine_error(&*error);
-                self.shared.count("refused starts");
-                self.close();
-            }
-            None => self.stop(),
-        }
-    }
-
-    /// Starts the node with the constructor that fits the contents of its store.
-    fn start_on(&self, probe: &Rc<Probe>, config: NodeConfig) -> Result<Running> {
-        let storage = probe.storage.clone();
-        if self.setup.is_plain {
-            let (sender, written) = channel();
-            let raft_config = raft_rocks::raft::Config {
-                pre_vote: true,
-                check_quorum: true,
-                ..config.raft
-            };
-            let node = embed_async::Node::start(&raft_config, storage, sender)?;
-            return Ok(Running::Plain(node.into(), written, [].into()));
-        }
-
-        let mut machine = self.machine();
-        let probe = Rc::clone(probe);
-        machine.on_change = Box::new(move |index| probe.stop_point(index));
-        let node = if has_node(&storage)? {
-            DurableNode::restart(storage, config, machine)
-        } else if storage.hard_state().term > 0 {
-            self.shared.count("adoptions");
-            DurableNode::adopt(storage, config, machine)
-        } else if let Some(voters) = &self.initial_members {
-            DurableNode::bootstrap(storage, config, machine, voters)
-        } else {
-            DurableNode::join(storage, config, machine)
-        };
-        Ok(self.with_waker_of_setup(node?))
-    }
-
-    /// Stops the node, and forces the cluster of `setup` on its store. Replaces the history.
-    pub fn force_new_cluster(&mut self, cluster: &str, min_index: u64) {
-        self.close();
-        self.setup.config.cluster = cluster.to_owned();
-        let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone()).unwrap();
-
-        let mut history = self.shared.history.as_ref().unwrap().borrow_mut();
-        let log = storage.log_range();
-        let compacted = history.entries.range(..log.start).map(|(_, entry)| entry);
-        let mut entries = Vec::from_iter(compacted.cloned());
-        entries.extend(storage.read_entries(log, None).unwrap());
-
-        let node = DurableNode::force_new_cluster(
-            storage.clone(),
-            self.config(),
-            self.machine(),
-            min_index,
-        );
-        drop(node.unwrap());
-        assert!(storage.log_range().start > min_index);
-        *history = History::forced(self.id, entries, &storage);
     }
 
     /// Passes a message to the node, if it runs.
@@ -292,7 +150,7 @@ impl Member {
             Some(Running::Durable(node, _)) if self.may_diverge => {
                 if let Err(error) = node.step(envelope) {
                     assert!(error.is_divergence(), "{error}");
-                    self.divergence = Some(error);
+                    self.failure = Some(error);
                     self.close();
                 }
             }
@@ -301,39 +159,7 @@ impl Member {
         }
     }
 
-    /// Passes inputs to a running node, and handles its Readies.
-    pub fn input(&mut self, inputs: impl FnOnce(&mut Running)) {
-        self.running.as_mut().map(inputs);
-        self.handle_readies(0);
-    }
-
-    pub fn tick(&mut self) {
-        // raft-rs draws its election timeout without a seed. Draw it here, so that runs repeat.
-        let ticks = self.setup.config.raft.election_tick;
-        let timeout = self.rng.usize(ticks..2 * ticks);
-
-        // A job lasts three ticks on average.
-        if self.rng.u8(..3) == 0 && self.running.as_mut().is_some_and(Running::finish_job) {
-            self.shared.count("jobs");
-            // Note the sync of the snapshot before any later write.
-            self.probe.as_ref().unwrap().synced();
-            self.handle_readies(0);
-        }
-
-        let shared = Rc::clone(&self.shared);
-        self.input(|node| {
-            let leader = node.status().and_then(|status| status.leader);
-            let was_following = leader.is_some_and(|id| id != node.raw().raft.id);
-            node.set_election_timeout(timeout);
-            node.tick();
-
-            if was_following && node.raw().raft.leader_id == raft::INVALID_ID {
-                shared.count("silent leaders");
-            }
-        });
-    }
-
-    /// Lets a running node handle its Readies, and checks the results against the history, if any.
+    /// Lets a running node handle its Readies, and passes the results to its judge.
     ///
     /// A plain node writes asynchronously, and is first notified of at most `writes` completed
     /// writes. A `DurableNode` with a waker completes at most as many syncs.
@@ -347,27 +173,35 @@ impl Member {
         }
     }
 
-    /// Ends the sync of a node with a waker once it has taken its time. Returns whether it has.
-    pub fn finish_due_sync(&mut self) -> bool {
-        let (Some(Running::Durable(node, _)), Some(probe)) = (&self.running, &self.probe) else {
+    /// Begins a sync at this time if a node with a waker needs one. Returns whether it has.
+    pub fn begin_sync(&mut self, start: Duration) -> bool {
+        let (Some(Running::Durable(node, _)), None) = (&self.running, &self.sync) else {
             return false;
         };
+        self.sync = RunningSync::begin(node).map(|sync| (sync, start));
+        self.sync.is_some()
+    }
 
+    /// Ends the running sync if it has taken its time. Returns whether it has.
+    pub fn end_sync(&mut self) -> bool {
         let now = self.shared.network.borrow().now;
-        if self.sync.is_none() {
-            self.sync = RunningSync::begin(node).map(|sync| (sync, now));
-        }
-        let Some((sync, _)) = self
-            .sync
-            .take_if(|(_, start)| now - *start >= self.sync_time)
-        else {
+        let is_due = |(_, start): &mut (_, Duration)| now >= *start + self.sync_time;
+        let Some((sync, _)) = self.sync.take_if(is_due) else {
             return false;
         };
 
+        let probe = self.probe.as_ref().unwrap();
         sync.finish(&probe.storage);
         probe.stop_point(0);
         self.shared.count("late syncs");
         true
+    }
+
+    /// Ends the sync of a running node once it has taken its time. Returns whether it has.
+    pub fn finish_due_sync(&mut self) -> bool {
+        let now = self.shared.network.borrow().now;
+        self.begin_sync(now);
+        self.running.is_some() && self.end_sync()
     }
 
     fn handle_readies_once(&mut self, writes: usize) {
@@ -395,68 +229,16 @@ impl Member {
         };
 
         let handle = || running.handle_readies(probe, writes, &self.setup, send);
-        match probe.stoppable(&mut self.stops_after, handle) {
-            Some(Ok(ended)) => {
-                let Some(history) = &shared.history else {
-                    return shared.outcomes.borrow_mut().extend(ended);
-                };
-
-                let applied = running.raw().raft.raft_log.applied;
-                probe.stop_point(applied);
-                let mut history = history.borrow_mut();
-                history.check_role(running.raw());
-                History::check_own_copy(running.raw());
-                if let Running::Durable(node, _) = running {
-                    assert!(
-                        !node.machine().has_open_batch,
-                        "node {} has returned its outcomes before the end of their batch",
-                        self.id
-                    );
-                    history.check_membership_data(self.id, applied, node.membership_data());
-                }
-                if self.checked_index.replace(applied) != Some(applied) {
-                    history.check_state(running.raw(), running.data());
-                }
-                for (id, outcome) in ended {
-                    let request = running.take_request(id);
-                    shared.count(history.check_outcome(&request, &outcome, applied));
-                }
-            }
-            Some(Err(error)) => {
-                let is_fatal = is_fatal(&*error);
-                assert!(self.is_disk_full && is_fatal, "node {}: {error}", self.id);
-                assert_no_machine_error(&*error);
-                self.shared.count("failed writes");
-                self.running = None;
-
-                // An application might start the node again without reopening the store. That start
-                // must fail, because the failed write has poisoned the store.
-                self.start();
-                assert!(
-                    self.running.is_none(),
-                    "node {} starts on a poisoned store",
-                    self.id
-                );
-            }
-            None => self.stop(),
-        }
+        let result = probe.stoppable(&mut self.stops_after, handle);
+        (self.judge)(self, result);
     }
 
-    /// Makes all writes fail until the store is opened again.
-    pub fn fill_disk(&mut self) {
-        if let Some(probe) = self.probe.as_ref().filter(|_| !self.is_disk_full) {
-            fail_wal_writes(probe.storage.store()).unwrap();
-            self.is_disk_full = true;
+    /// The judge of a test's own machine. It keeps the outcomes and the first error.
+    pub fn keep_result(&mut self, result: Option<Result<Ended<M::Output>>>) {
+        match result.unwrap() {
+            Ok(ended) => self.shared.outcomes.borrow_mut().extend(ended),
+            Err(error) => _ = self.failure.get_or_insert(*error.downcast().unwrap()),
         }
-    }
-
-    pub fn end_faults(&mut self) {
-        self.stops_after = None;
-        self.sync_time = Duration::ZERO;
-        if self.is_disk_full {
-            self.close();
-        }
-        self.start();
     }
 
     pub fn close(&mut self) {
@@ -464,49 +246,5 @@ impl Member {
         self.sync = None;
         self.probe = None;
         self.is_disk_full = false;
-    }
-
-    /// Drops a node that has stopped at a stop point. Its store usually stays open, which is fast.
-    /// One in eight stops also simulates a kill or a power cut.
-    fn stop(&mut self) {
-        self.running = None;
-        if self.rng.u8(..8) == 0 {
-            self.crash();
-        } else {
-            self.shared.count("stops of the node");
-        }
-    }
-
-    /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced
-    /// writes.
-    pub fn crash(&mut self) {
-        self.crash_with(|rng, unsynced| (rng.u8(..4) != 0).then(|| rng.u64(unsynced)));
-    }
-
-    /// Replaces the directory by its state after a power cut that loses all unsynced writes.
-    pub fn cut_power(&mut self) {
-        self.crash_with(|_, unsynced| Some(unsynced.start));
-    }
-
-    /// Crashes the node. `cut` gets the unsynced range of the WAL, and may return its new length.
-    fn crash_with(&mut self, cut: impl FnOnce(&mut Rng, Range<u64>) -> Option<u64>) {
-        let Some(probe) = self.probe.take() else {
-            return;
-        };
-        let dir = self.dir.clone();
-        let image = dir.with_extension("image");
-        if probe.write_crash_image(&dir, &image, |unsynced| cut(&mut self.rng, unsynced)) {
-            self.shared.count("power cuts that lost writes");
-            if probe.storage.persisted_index() + 1 < probe.storage.log_range().end {
-                self.shared.count("power cuts during a sync");
-            }
-        } else {
-            self.shared.count("kills");
-        }
-
-        drop(probe);
-        self.close();
-        raft_rocks_testkit::roll_back(&dir, &image).unwrap();
-        fs::remove_dir_all(image).unwrap();
     }
 }

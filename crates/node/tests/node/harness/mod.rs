@@ -1,5 +1,7 @@
 //! A cluster of `DurableNode`s in one thread. Its stores are real, and its clock and links are
-//! simulated. Calls of a node take no time.
+//! simulated. Calls of a node take no time, unless a [`timeline`] drives the cluster.
+//!
+//! The nodes have the machine of [`counters`], or a test brings [its own](own_machines).
 //!
 //! A new cluster has the voters 1 to n, and node 1 leads it in term 2. The bootstrap snapshot has
 //! index 1 and the leader's empty entry index 2, so the first proposal of a test gets index 3.
@@ -11,12 +13,12 @@
 pub mod counters;
 pub mod disk;
 pub mod foreign;
-pub mod group;
 pub mod history;
 pub mod link;
 pub mod member;
 pub mod network;
 pub mod obstacle;
+mod own_machines;
 pub mod probe;
 mod reclaiming;
 pub mod running;
@@ -27,7 +29,7 @@ pub mod wire;
 #[path = "../../../../../examples/embed_async.rs"]
 pub mod embed_async;
 
-use std::cell::{RefCell, RefMut};
+use std::cell::RefMut;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -35,12 +37,13 @@ use std::time::Duration;
 
 use counters::{Machine, Place};
 use history::History;
-use member::{Member, Shared};
+use member::{Judge, Member, Shared};
 use network::{Network, Traffic};
 use raft::eraftpb::{ConfChangeType, MessageType};
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_node::{
     DurableNode, Envelope, ErrorKind, FollowerStatus, NodeConfig, Outcome, RequestId, Result,
+    StateMachine,
 };
 use raft_rocks_testkit::scratch;
 use reclaiming::ReclaimerWait;
@@ -81,10 +84,11 @@ pub const REQUEST_TIMEOUT_TICKS: usize = 4 * ELECTION_TICKS;
 /// The index of the first proposal in a new cluster.
 pub const FIRST_PROPOSAL_INDEX: u64 = 3;
 
-pub struct Cluster {
+pub struct Cluster<M: StateMachine = Machine> {
     /// All nodes that were ever created, also the stopped ones.
-    pub members: BTreeMap<u64, Member>,
-    pub shared: Rc<Shared>,
+    pub members: BTreeMap<u64, Member<M>>,
+    pub shared: Rc<Shared<M::Output>>,
+    judge: Judge<M>,
     /// The options of the next starts.
     pub setup: Setup,
     steps: u32,
@@ -139,21 +143,25 @@ pub fn force_new_cluster(
     Node::force_new_cluster(storage, config, machine, 0)
 }
 
+/// # The clusters of counters
 impl Cluster {
     /// Returns a cluster without nodes. With a history, each event is checked.
     pub fn empty(setup: Setup, history: Option<History>) -> Self {
-        let shared = Shared {
-            history: history.map(|history| Rc::new(RefCell::new(history))),
-            ..Shared::default()
-        };
-        Cluster {
-            members: BTreeMap::new(),
-            shared: Rc::new(shared),
-            setup,
-            steps: 0,
-            reclaimer_waits: BTreeMap::new(),
-            root: scratch().unwrap(),
-        }
+        Cluster::judged_by(Member::check_result, setup, history)
+    }
+
+    /// Stops a node if it runs, and starts it with the constructor `start`, such as
+    /// `Node::restart`.
+    pub fn start(
+        &mut self,
+        id: u64,
+        start: impl FnOnce(RaftMachineStorage, NodeConfig, Machine) -> Result<Node>,
+    ) -> Result<()> {
+        let (storage, config) = self.open(id);
+        let machine = self.member(id).machine();
+        self.launch(storage, config, |storage, config| {
+            start(storage, config, machine)
+        })
     }
 
     /// Returns a running cluster that node 1 leads. Its machines keep their data in `place`.
@@ -187,14 +195,50 @@ impl Cluster {
         self.settle();
     }
 
+    /// Returns the number of commands that the machine of node `id` contains.
+    pub fn count(&self, id: u64) -> u64 {
+        let (_, counters) = self.members[&id].running.as_ref().unwrap().data();
+        counters.values().sum()
+    }
+
+    /// Completes the open job of a node, and returns whether there was one.
+    pub fn finish_job(&mut self, id: u64) -> bool {
+        let had_job = self.member(id).running.as_mut().unwrap().finish_job();
+        self.settle();
+        had_job
+    }
+
+    /// Lets node 1 complete a configuration change. A few heartbeats follow the proposal, so that a
+    /// new member can catch up.
+    pub fn change(&mut self, action: ConfChangeType, id: u64) {
+        let request = self.node(1).change_members(&[(action, id)]).unwrap();
+        self.tick(&[1], 5 * HEARTBEAT_TICKS);
+        assert_eq!(self.outcome(request), Some(Outcome::MembersChanged));
+    }
+}
+
+impl<M: StateMachine> Cluster<M> {
+    fn judged_by(judge: Judge<M>, setup: Setup, history: Option<History>) -> Self {
+        Cluster {
+            members: BTreeMap::new(),
+            shared: Rc::new(Shared::new(history)),
+            judge,
+            setup,
+            steps: 0,
+            reclaimer_waits: BTreeMap::new(),
+            root: scratch().unwrap(),
+        }
+    }
+
     /// Returns a member, and creates a stopped one if the id is new.
-    pub fn member(&mut self, id: u64) -> &mut Member {
+    pub fn member(&mut self, id: u64) -> &mut Member<M> {
         let create = || {
             Member::new(
                 id,
                 self.root.path(),
                 self.setup.clone(),
                 Rc::clone(&self.shared),
+                self.judge,
             )
         };
         self.members.entry(id).or_insert_with(create)
@@ -209,21 +253,26 @@ impl Cluster {
         RaftMachineStorage::open_or_create(self.dir(id), self.setup.options.clone()).unwrap()
     }
 
-    /// Stops a node if it runs, and starts it with the constructor `start`, such as
-    /// `Node::restart`. Asserts that a failed start has written nothing, unless the disk is full.
-    pub fn start(
-        &mut self,
-        id: u64,
-        start: impl FnOnce(RaftMachineStorage, NodeConfig, Machine) -> Result<Node>,
-    ) -> Result<()> {
+    /// Stops a node if it runs, and returns its store and its configuration under the present setup.
+    pub fn open(&mut self, id: u64) -> (RaftMachineStorage, NodeConfig) {
         self.stop(id);
         self.member(id).setup = self.setup.clone();
-        let storage = self.storage(id);
+        (self.storage(id), self.member(id).config())
+    }
+
+    /// Runs the node that `start` returns. Asserts that a failed start has written nothing, unless
+    /// the disk is full.
+    fn launch(
+        &mut self,
+        storage: RaftMachineStorage,
+        config: NodeConfig,
+        start: impl FnOnce(RaftMachineStorage, NodeConfig) -> Result<DurableNode<M>>,
+    ) -> Result<()> {
+        let id = config.raft.id;
         let sequence = || storage.store().raw_database().latest_sequence_number();
         let before = sequence();
 
-        let member = self.member(id);
-        let started = start(storage.clone(), member.config(), member.machine());
+        let started = start(storage.clone(), config);
         if let Err(error) = &started {
             assert!(
                 sequence() == before || error.is_storage_full(),
@@ -235,7 +284,7 @@ impl Cluster {
         let mut node = started?;
         node.set_election_timeout(ELECTION_TICKS + 2 * id as usize)
             .unwrap();
-        member.run(node);
+        self.member(id).run(node);
         Ok(())
     }
 
@@ -256,11 +305,27 @@ impl Cluster {
         std::fs::remove_dir_all(image).unwrap();
     }
 
-    pub fn node(&mut self, id: u64) -> &mut Node {
+    pub fn node(&mut self, id: u64) -> &mut DurableNode<M> {
         match &mut self.member(id).running {
             Some(Running::Durable(node, _)) => node,
             _ => panic!("node {id} is not running"),
         }
+    }
+
+    pub fn get(&self, id: u64) -> &DurableNode<M> {
+        match &self.members[&id].running {
+            Some(Running::Durable(node, _)) => node,
+            _ => panic!("node {id} is not running"),
+        }
+    }
+
+    /// Returns the ids of the running nodes.
+    pub fn running(&self) -> Vec<u64> {
+        let running = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.running.is_some());
+        running.map(|(id, _)| *id).collect()
     }
 
     /// Returns the running node that leads in the highest term.
@@ -272,15 +337,12 @@ impl Cluster {
         leaders.max_by_key(|raft| raft.term).map(|raft| raft.id)
     }
 
-    /// Returns the number of commands that the machine of node `id` contains.
-    pub fn count(&self, id: u64) -> u64 {
-        let (_, counters) = self.members[&id].running.as_ref().unwrap().data();
-        counters.values().sum()
-    }
-
     /// Returns the outcome of a request, or `None` while it is pending. The output of an applied
-    /// command is its index and the new value of its counter.
-    pub fn outcome(&self, request: RequestId) -> Option<Outcome<(u64, u64)>> {
+    /// command of the counters is its index and the new value of its counter.
+    pub fn outcome(&self, request: RequestId) -> Option<Outcome<M::Output>>
+    where
+        M::Output: Clone,
+    {
         self.shared.outcomes.borrow().get(&request).cloned()
     }
 
@@ -311,11 +373,17 @@ impl Cluster {
     /// Lets a node handle its Readies, and returns its messages instead of sending them.
     pub fn output(&mut self, id: u64) -> Vec<Envelope> {
         let mut sent = Vec::new();
+        self.output_to(id, |envelope| sent.push(envelope));
+        sent
+    }
+
+    /// Does the same, but passes each message to `send` at the moment at which it leaves.
+    pub fn output_to(&mut self, id: u64, mut send: impl FnMut(Envelope)) {
         loop {
-            let outcomes = self.node(id).handle_readies(|envelope| sent.push(envelope));
+            let outcomes = self.node(id).handle_readies(&mut send);
             self.shared.outcomes.borrow_mut().extend(outcomes.unwrap());
             if !self.member(id).finish_due_sync() {
-                return sent;
+                return;
             }
         }
     }
@@ -325,7 +393,11 @@ impl Cluster {
         for member in self.members.values_mut() {
             member.handle_readies(usize::MAX);
         }
+        self.deliver_all()
+    }
 
+    /// Lets each node take its messages. Returns whether any arrived at a running one.
+    pub fn deliver_all(&mut self) -> bool {
         let mut has_arrived = false;
         for (id, member) in &mut self.members {
             let arrived = self.shared.network.borrow_mut().receive(*id);
@@ -371,12 +443,23 @@ impl Cluster {
         self.network().now += TICK / STEPS_PER_TICK;
         if self.steps.is_multiple_of(STEPS_PER_TICK) {
             self.wait_for_reclaimers();
-            let nodes = self
-                .members
-                .values_mut()
-                .flat_map(|member| &mut member.running);
-            nodes.for_each(Running::tick);
+            self.tick_all();
         }
+        self.settle();
+    }
+
+    /// Passes a tick to each running node, and does nothing else.
+    pub fn tick_all(&mut self) {
+        let members = self.members.values_mut();
+        members
+            .flat_map(|member| &mut member.running)
+            .for_each(Running::tick);
+    }
+
+    /// Lets a whole tick pass at once, without a wait for the reclaimers.
+    pub fn skip_tick(&mut self) {
+        self.network().now += TICK;
+        self.tick_all();
         self.settle();
     }
 
@@ -387,7 +470,7 @@ impl Cluster {
 
     /// Lets simulated time pass until `condition` holds, and returns that time.
     #[track_caller]
-    pub fn wait_until(&mut self, condition: impl Fn(&mut Cluster) -> bool) -> Duration {
+    pub fn wait_until(&mut self, condition: impl Fn(&mut Self) -> bool) -> Duration {
         let start = self.network().now;
         for _ in 0..120 * STEPS_PER_SECOND {
             if condition(self) {
@@ -400,7 +483,10 @@ impl Cluster {
 
     /// Lets simulated time pass until a request has ended, and returns its outcome.
     #[track_caller]
-    pub fn wait_for_outcome(&mut self, request: RequestId) -> Outcome<(u64, u64)> {
+    pub fn wait_for_outcome(&mut self, request: RequestId) -> Outcome<M::Output>
+    where
+        M::Output: Clone,
+    {
         self.wait_until(|cluster| cluster.outcome(request).is_some());
         self.outcome(request).unwrap()
     }
@@ -410,13 +496,6 @@ impl Cluster {
         self.cut_off(&[1]);
         self.tick(&[2, 3], 5 * ELECTION_TICKS);
         self.node(2).leader().unwrap()
-    }
-
-    /// Completes the open job of a node, and returns whether there was one.
-    pub fn finish_job(&mut self, id: u64) -> bool {
-        let had_job = self.member(id).running.as_mut().unwrap().finish_job();
-        self.settle();
-        had_job
     }
 
     /// Returns what the leader knows of node `id`.
@@ -489,13 +568,5 @@ impl Cluster {
             assert!(self.exchange(), "the leader keeps holding the change");
         }
         request
-    }
-
-    /// Lets node 1 complete a configuration change. A few heartbeats follow the proposal, so that a
-    /// new member can catch up.
-    pub fn change(&mut self, action: ConfChangeType, id: u64) {
-        let request = self.node(1).change_members(&[(action, id)]).unwrap();
-        self.tick(&[1], 5 * HEARTBEAT_TICKS);
-        assert_eq!(self.outcome(request), Some(Outcome::MembersChanged));
     }
 }

@@ -117,6 +117,8 @@ pub type Filter = Box<dyn FnMut(&Envelope) -> bool>;
 pub struct Network {
     pub now: Duration,
     pub links: Links,
+    /// If this has any nodes, the messages to all others arrive at once, whatever `links` says.
+    pub distant: Vec<u64>,
     /// The nodes on one side of a partition.
     pub cut_off: BTreeSet<u64>,
     pub loses: Option<Filter>,
@@ -147,6 +149,10 @@ impl Network {
         traffic.oversized += u64::from(is_oversized);
         if is_oversized || self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
             return;
+        }
+
+        if !self.distant.is_empty() && !self.distant.contains(&to) {
+            return self.schedule(from, envelope, self.now);
         }
 
         let link = self.by_ends.entry((from, to)).or_default();
@@ -187,10 +193,26 @@ impl Network {
         self.schedule(envelope.sender(), envelope, self.now);
     }
 
-    fn schedule(&mut self, from: u64, envelope: Envelope, arrival: Duration) {
+    /// Lets a message arrive at this time, without a link.
+    pub fn schedule(&mut self, from: u64, envelope: Envelope, arrival: Duration) {
         self.sent += 1;
         self.in_transit
             .insert((envelope.to(), arrival, self.sent), (from, envelope));
+    }
+
+    /// Returns the time of the next scheduled arrival at a node.
+    pub fn next_arrival(&self, to: u64) -> Option<Duration> {
+        let mut arrivals = self
+            .in_transit
+            .range((to, Duration::ZERO, 0)..(to + 1, Duration::ZERO, 0));
+        arrivals.next().map(|((_, time, _), _)| *time)
+    }
+
+    /// Loses the scheduled messages from one node to another that would arrive after `end`.
+    pub fn lose_after(&mut self, from: u64, to: u64, end: Duration) {
+        self.in_transit.retain(|&(receiver, time, _), (sender, _)| {
+            (*sender, receiver) != (from, to) || time <= end
+        });
     }
 
     /// Takes the messages that have arrived at a node, without those from beyond a partition.

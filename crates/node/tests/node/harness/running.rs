@@ -6,7 +6,7 @@ use std::sync::mpsc::Receiver;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 use raft::{RawNode, StateRole};
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_node::{DurableNode, Envelope, ErrorKind, Outcome, RequestId, Status};
+use raft_rocks_node::{DurableNode, Envelope, ErrorKind, Outcome, RequestId, StateMachine, Status};
 use raft_rocks_testkit::DEADLINE;
 use raft_rocks_testkit::envelope::Forward;
 
@@ -18,11 +18,11 @@ use super::setup::Setup;
 use super::wire::{Inspect, envelope_of};
 use crate::common::deadline::LoopDeadline;
 
-type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
+pub type Ended<T> = Vec<(RequestId, Outcome<T>)>;
 
-pub enum Running {
+pub enum Running<M: StateMachine = Machine> {
     /// A `DurableNode` with its pending requests.
-    Durable(Box<DurableNode<Machine>>, BTreeMap<RequestId, Request>),
+    Durable(Box<DurableNode<M>>, BTreeMap<RequestId, Request>),
     /// The plain `RawNode` of `examples/embed_async.rs`, the channel on which the store reports
     /// completed writes, and the reports that the test has not passed to the node yet.
     Plain(Box<embed_async::Node>, Receiver<Written>, VecDeque<Written>),
@@ -30,7 +30,7 @@ pub enum Running {
 
 use Running::{Durable, Plain};
 
-impl Running {
+impl<M: StateMachine> Running<M> {
     pub fn raw(&self) -> &RawNode<RaftMachineStorage> {
         match self {
             Durable(node, _) => node.raw(),
@@ -52,6 +52,88 @@ impl Running {
         }
     }
 
+    pub fn tick(&mut self) {
+        match self {
+            Durable(node, _) => node.tick(),
+            Plain(node, ..) => node.tick(),
+        }
+    }
+
+    pub fn step(&mut self, envelope: Envelope) {
+        match self {
+            // An injected fault can fail the step. The next `handle_readies` then fails too, and
+            // `Member` checks that error.
+            Durable(node, requests) => {
+                node.step(envelope)
+                    .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}"));
+                requests
+                    .values_mut()
+                    .for_each(|request| notice_entry(request, node));
+            }
+            Plain(node, ..) => drop(node.raw.step(envelope.message().unwrap().clone())),
+        }
+    }
+
+    /// Handles all Readies. A plain node is first notified of at most `writes` completed writes.
+    pub fn handle_readies(
+        &mut self,
+        probe: &Probe,
+        writes: usize,
+        setup: &Setup,
+        send: impl Fn(Envelope),
+    ) -> Result<Ended<M::Output>> {
+        let config = &setup.config;
+        match self {
+            Durable(node, requests) => {
+                let send = |envelope: Envelope| {
+                    if envelope.is_forward() {
+                        notice_tags(requests, &envelope.wire().header.forward.unwrap());
+                    }
+                    send(envelope);
+                };
+
+                if setup.waits_for_jobs {
+                    node.wait_for_snapshot()?;
+                }
+
+                let mut commands = 0;
+                let should_pause = || {
+                    commands += 1;
+                    setup
+                        .commands_per_call
+                        .is_some_and(|limit| commands >= limit)
+                };
+                Ok(node.handle_readies_until(send, should_pause)?)
+            }
+            Plain(node, channel, ended) => {
+                // The simulated network carries only envelopes.
+                let send = |message| send(envelope_of(message));
+                for written in ended.drain(..writes.min(ended.len())) {
+                    node.on_written(written)?.into_iter().for_each(send);
+                }
+
+                let deadline = LoopDeadline::start("the node has no Ready left");
+                while node.raw.has_ready() {
+                    deadline.check();
+                    let messages = node.submit_ready();
+                    // The test waits for each write, so that a seed repeats its run.
+                    for _ in 0..node.pending_writes - ended.len() {
+                        ended.push_back(channel.recv_timeout(DEADLINE).unwrap());
+                    }
+                    let messages = messages?;
+                    probe.stop_point(node.raw.raft.raft_log.applied);
+                    messages.into_iter().for_each(send);
+                }
+
+                node.snapshot_and_compact(config.kept_entries.unwrap_or(10_000))?;
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+/// # The inputs and checks of a cluster with a history
+impl Running {
     pub fn hand_over_to(&mut self, id: u64) {
         match self {
             Durable(node, requests) => {
@@ -118,28 +200,6 @@ impl Running {
         matches!(self, Durable(_, requests) if !requests.is_empty())
     }
 
-    pub fn tick(&mut self) {
-        match self {
-            Durable(node, _) => node.tick(),
-            Plain(node, ..) => node.tick(),
-        }
-    }
-
-    pub fn step(&mut self, envelope: Envelope) {
-        match self {
-            // An injected fault can fail the step. The next `handle_readies` then fails too, and
-            // `Member` checks that error.
-            Durable(node, requests) => {
-                node.step(envelope)
-                    .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}"));
-                requests
-                    .values_mut()
-                    .for_each(|request| notice_entry(request, node));
-            }
-            Plain(node, ..) => drop(node.raw.step(envelope.message().unwrap().clone())),
-        }
-    }
-
     /// Proposes a command. A plain follower does nothing, because raft-rs would forward it in a way
     /// that the network can repeat.
     pub fn propose(&mut self, command: Vec<u8>) {
@@ -195,59 +255,6 @@ impl Running {
             requests.insert(node.read(), Request::Read { committed });
         }
     }
-
-    /// Handles all Readies. A plain node is first notified of at most `writes` completed writes.
-    pub fn handle_readies(
-        &mut self,
-        probe: &Probe,
-        writes: usize,
-        setup: &Setup,
-        send: impl Fn(Envelope),
-    ) -> Result<Ended> {
-        let config = &setup.config;
-        match self {
-            Durable(node, requests) => {
-                let send = |envelope: Envelope| {
-                    if envelope.is_forward() {
-                        notice_tags(requests, &envelope.wire().header.forward.unwrap());
-                    }
-                    send(envelope);
-                };
-
-                let mut commands = 0;
-                let should_pause = || {
-                    commands += 1;
-                    setup
-                        .commands_per_call
-                        .is_some_and(|limit| commands >= limit)
-                };
-                Ok(node.handle_readies_until(send, should_pause)?)
-            }
-            Plain(node, channel, ended) => {
-                // The simulated network carries only envelopes.
-                let send = |message| send(envelope_of(message));
-                for written in ended.drain(..writes.min(ended.len())) {
-                    node.on_written(written)?.into_iter().for_each(send);
-                }
-
-                let deadline = LoopDeadline::start("the node has no Ready left");
-                while node.raw.has_ready() {
-                    deadline.check();
-                    let messages = node.submit_ready();
-                    // The test waits for each write, so that a seed repeats its run.
-                    for _ in 0..node.pending_writes - ended.len() {
-                        ended.push_back(channel.recv_timeout(DEADLINE).unwrap());
-                    }
-                    let messages = messages?;
-                    probe.stop_point(node.raw.raft.raft_log.applied);
-                    messages.into_iter().for_each(send);
-                }
-
-                node.snapshot_and_compact(config.kept_entries.unwrap_or(10_000))?;
-                Ok(Vec::new())
-            }
-        }
-    }
 }
 
 /// Gives the tags in a forward to the oldest requests that lack one. A fence has no request.
@@ -268,7 +275,7 @@ pub fn notice_tags(requests: &mut BTreeMap<RequestId, Request>, forward: &Forwar
 }
 
 /// Turns a held change into a proposal if the leader has appended its entry.
-pub fn notice_entry(request: &mut Request, node: &DurableNode<Machine>) {
+pub fn notice_entry(request: &mut Request, node: &DurableNode<impl StateMachine>) {
     let raft = &node.raw().raft;
     if let Request::HeldChange { index, term } = *request
         && raft.term == term

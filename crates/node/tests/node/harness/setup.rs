@@ -35,6 +35,8 @@ pub struct Setup {
     pub ballast: fn(u64) -> u64,
     /// Whether the machines freeze their states. The test then has to end each job.
     pub can_freeze: bool,
+    /// Whether a node waits for the job of a snapshot before it handles its Readies.
+    pub waits_for_jobs: bool,
     /// Whether the nodes have wakers. Their stores then sync commands only when the harness asks.
     pub has_waker: bool,
     /// The commands after which a call of a node pauses. Each start in a random run draws its own.
@@ -51,6 +53,7 @@ impl Setup {
             config: NodeConfig::new(CLUSTER, 1),
             ballast: |_| 0,
             can_freeze: false,
+            waits_for_jobs: false,
             has_waker: has_waker(),
             commands_per_call: None,
             is_plain: false,
@@ -78,14 +81,10 @@ impl Setup {
             *limit = scaled(*limit);
         }
         Setup {
-            place,
             options,
             config,
             ballast,
-            can_freeze: false,
-            has_waker: has_waker(),
-            commands_per_call: None,
-            is_plain: false,
+            ..Setup::new(place)
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes in simulated time with a fine resolution, for the pauses after the loss of a leader.
+//! Drives a cluster with a fine resolution of time, for the pauses after the loss of a leader.
 //!
 //! Each node runs as in the gRPC runtime. It ticks every 100 ms in its own phase, makes up for no
 //! delayed tick, and pauses after 10 ms of commands. Commands and blocking syncs take time, in
@@ -7,23 +7,15 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
-use std::rc::Rc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_node::{
-    Context, DurableNode, Envelope, ErrorKind, MachineResult, NodeConfig, Outcome, RequestId, Role,
-    StateMachine, Status,
-};
+use raft_rocks_node::{DurableNode, Envelope, ErrorKind, Outcome, RequestId, Role, Status};
 use raft_rocks_testkit::environment::seed;
-use raft_rocks_testkit::{scratch, small_files};
-use tempfile::TempDir;
 
-use super::ELECTION_TICKS;
-use super::disk::{RunningSync, hold_syncs};
+use super::foreign::Stateless;
 use super::obstacle::Obstacle;
+use super::{Cluster, ELECTION_TICKS};
 
 pub const MS: Duration = Duration::from_millis(1);
 pub const TICK: Duration = Duration::from_millis(100);
@@ -33,39 +25,17 @@ const APPLY_SLICE: Duration = Duration::from_millis(10);
 /// The time after which a writer repeats a refused command.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Has no state, and counts its commands.
-pub struct Counter(Rc<Cell<u32>>);
-
-impl StateMachine for Counter {
-    type Output = ();
-
-    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-        self.0.set(self.0.get() + 1);
-        Ok(())
-    }
-
-    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-}
-
 enum Input {
-    Message(Box<Envelope>),
     Dead(u64),
     /// A writer proposes its next command, or repeats a refused one.
     Write,
-    SyncEnd,
-    /// Only makes the node take a step, as for a tick.
+    /// Only makes the node take a step, as for a tick or the end of a sync.
     Wake,
 }
 
-/// A node with its machine and its callers.
+/// The speed and the callers of one node.
+#[derive(Default)]
 pub struct Host {
-    pub node: DurableNode<Counter>,
     pub apply_time: Duration,
     /// The size of its writers' commands.
     pub command_bytes: usize,
@@ -79,97 +49,78 @@ pub struct Host {
     /// Whether a writer goes on after its command.
     pub keeps_writing: bool,
     writes: BTreeSet<RequestId>,
-    /// The commands that the present step has applied.
-    applied: Rc<Cell<u32>>,
     next_tick: Duration,
     busy_until: Duration,
-    sync: Option<RunningSync>,
 }
 
 /// Returns the copies of a message that arrive, each with its further delay.
 type Fault = Box<dyn FnMut(&Envelope) -> Vec<Duration>>;
 
 pub struct Timeline {
+    cluster: Cluster<Stateless>,
     pub hosts: BTreeMap<u64, Host>,
-    pub now: Duration,
     pub rng: Rng,
     pub fault: Option<Fault>,
     mean_delay: Duration,
-    sync_time: Duration,
-    /// The inputs of each node, by their times and the order in which they were planned.
+    /// The inputs of each node other than messages, by their times and the order in which they were planned.
     inputs: BTreeMap<u64, BTreeMap<(Duration, u64), Input>>,
     planned: u64,
     last_arrivals: BTreeMap<(u64, u64), Duration>,
-    _root: TempDir,
 }
 
 impl Timeline {
     /// Returns a cluster that node 1 leads. If syncs take time, the nodes have wakers.
     pub fn new(voters: u64, mean_delay: Duration, sync_time: Duration) -> Self {
-        let root = scratch().unwrap();
         let mut rng = Rng::with_seed(seed());
         let ids = Vec::from_iter(1..=voters);
+        let mut cluster = Cluster::with_families(&[]);
+        cluster.setup.has_waker = !sync_time.is_zero();
+        cluster.start_voters(voters, || Stateless);
 
         let mut hosts = BTreeMap::new();
         for &id in &ids {
-            let dir = root.path().join(id.to_string());
-            let storage = RaftMachineStorage::create(dir, small_files()).unwrap();
-            let applied = Rc::default();
-            let machine = Counter(Rc::clone(&applied));
-            let config = NodeConfig::new("timeline", id);
-            let node = DurableNode::bootstrap(storage, config, machine, &ids).unwrap();
-
+            cluster.member(id).sync_time = sync_time;
             let host = Host {
-                node,
-                apply_time: Duration::ZERO,
                 command_bytes: 1,
-                is_down: false,
-                obstacle: None,
-                successes: Vec::new(),
-                unknown_outcomes: 0,
-                keeps_writing: false,
-                writes: BTreeSet::new(),
-                applied,
                 next_tick: TICK.mul_f64(rng.f64()),
-                busy_until: Duration::ZERO,
-                sync: None,
+                ..Host::default()
             };
             hosts.insert(id, host);
         }
 
         let mut timeline = Timeline {
+            cluster,
             inputs: ids.iter().map(|id| (*id, BTreeMap::new())).collect(),
             hosts,
-            now: Duration::ZERO,
             rng,
             fault: None,
             mean_delay,
-            sync_time,
             planned: 0,
             last_arrivals: BTreeMap::new(),
-            _root: root,
         };
         for id in ids {
-            timeline.prepare_node(id);
+            timeline.draw_timeout(id);
         }
 
-        timeline.host(1).node.campaign();
+        timeline.node(1).campaign();
         timeline.wait_for_leader(0);
         timeline.rest();
         timeline
     }
 
-    fn prepare_node(&mut self, id: u64) {
-        let has_slow_syncs = !self.sync_time.is_zero();
+    /// raft-rs would draw it without a seed. Equal timeouts could collide again and again.
+    fn draw_timeout(&mut self, id: u64) {
         let timeout = self.rng.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
-        let node = &mut self.host(id).node;
-        if has_slow_syncs {
-            hold_syncs(node);
-        }
+        let timeout = timeout - timeout % 5 + id as usize % 5;
+        self.node(id).set_election_timeout(timeout).unwrap();
+    }
 
-        // raft-rs would draw it without a seed. Equal timeouts could collide again and again.
-        node.set_election_timeout(timeout - timeout % 5 + id as usize % 5)
-            .unwrap();
+    fn now(&self) -> Duration {
+        self.cluster.network().now
+    }
+
+    pub fn node(&mut self, id: u64) -> &mut DurableNode<Stateless> {
+        self.cluster.node(id)
     }
 
     pub fn host(&mut self, id: u64) -> &mut Host {
@@ -177,7 +128,7 @@ impl Timeline {
     }
 
     pub fn status(&self, id: u64) -> Status {
-        self.hosts[&id].node.status()
+        self.cluster.get(id).status()
     }
 
     /// Returns the entries in the log of a node that its machine has not applied.
@@ -188,8 +139,8 @@ impl Timeline {
 
     /// Returns the running node that leads in the highest term.
     pub fn leader(&self) -> Option<u64> {
-        let running = self.hosts.values().filter(|host| !host.is_down);
-        let statuses = running.map(|host| host.node.status());
+        let running = self.hosts.iter().filter(|(_, host)| !host.is_down);
+        let statuses = running.map(|(id, _)| self.status(*id));
         let leaders = statuses.filter(|status| status.role == Role::Leader);
         leaders
             .max_by_key(|status| status.term)
@@ -210,38 +161,31 @@ impl Timeline {
     pub fn start_writers(&mut self, id: u64, count: u64) {
         self.host(id).keeps_writing = true;
         for _ in 0..count {
-            self.plan(id, self.now, Input::Write);
+            self.plan(id, self.now(), Input::Write);
         }
     }
 
     /// Proposes commands on a node, and does not repeat those that it refuses.
     pub fn propose(&mut self, id: u64, count: u64) {
         for _ in 0..count {
-            drop(self.host(id).node.propose("x"));
+            drop(self.node(id).propose("x"));
         }
-        self.plan(id, self.now, Input::Wake);
+        self.plan(id, self.now(), Input::Wake);
     }
 
     pub fn deliver(&mut self, envelope: Envelope) {
-        self.plan(envelope.to(), self.now, Input::Message(envelope.into()));
+        self.cluster.network().put_back(envelope);
     }
 
     pub fn report_dead(&mut self, id: u64, dead_id: u64, delay: Duration) {
-        self.plan(id, self.now + delay, Input::Dead(dead_id));
+        self.plan(id, self.now() + delay, Input::Dead(dead_id));
     }
 
     /// Restarts a node from its store, so that it knows no leader.
     pub fn restart(&mut self, id: u64) {
-        let mut host = self.hosts.remove(&id).unwrap();
-        let storage = host.node.storage().clone();
-        drop(host.node);
-
-        let machine = Counter(Rc::clone(&host.applied));
-        host.node =
-            DurableNode::restart(storage, NodeConfig::new("timeline", id), machine).unwrap();
-        host.writes.clear();
-        self.hosts.insert(id, host);
-        self.prepare_node(id);
+        self.cluster.restart_with(id, Stateless);
+        self.host(id).writes.clear();
+        self.draw_timeout(id);
     }
 
     /// Cuts the power of a node, which loses a random part of its messages in transit. Returns the
@@ -252,15 +196,8 @@ impl Timeline {
         let mut ends = BTreeMap::new();
         for id in Vec::from_iter(self.hosts.keys().copied()) {
             let end = self.delay();
-            let now = self.now;
-            self.inputs
-                .get_mut(&id)
-                .unwrap()
-                .retain(|(time, _), input| {
-                    let is_its =
-                        matches!(input, Input::Message(envelope) if envelope.sender() == lost);
-                    !is_its || *time <= now + end
-                });
+            let time = self.now() + end;
+            self.cluster.network().lose_after(lost, id, time);
             ends.insert(id, end);
         }
         ends
@@ -287,7 +224,7 @@ impl Timeline {
                 return false;
             };
             let last_index = timeline.status(leader).last_index;
-            let mut statuses = timeline.hosts.values().map(|host| host.node.status());
+            let mut statuses = timeline.hosts.keys().map(|id| timeline.status(*id));
             statuses
                 .all(|status| status.applied_index == last_index && status.leader == Some(leader))
         });
@@ -298,40 +235,44 @@ impl Timeline {
     /// Runs until a leader after `term` has committed an entry, and returns the time until then.
     pub fn wait_for_leader(&mut self, term: u64) -> Duration {
         self.run_until(|timeline| {
-            timeline.hosts.values().any(|host| {
-                let raft = &host.node.raw().raft;
+            timeline.hosts.keys().any(|id| {
+                let raft = &timeline.cluster.get(*id).raw().raft;
                 raft.leader_id == raft.id && raft.term > term && raft.commit_to_current_term()
             })
         })
     }
 
     pub fn run_for(&mut self, time: Duration) {
-        let end = self.now + time;
+        let end = self.now() + time;
         while self.next_step().0 <= end {
             self.step();
         }
-        self.now = end;
+        self.cluster.network().now = end;
     }
 
     /// Runs until `condition` holds, and returns the time until then.
     #[track_caller]
     pub fn run_until(&mut self, condition: impl Fn(&Timeline) -> bool) -> Duration {
-        let start = self.now;
+        let start = self.now();
         while !condition(self) {
             assert!(
-                self.now - start < 200 * ELECTION_TIMEOUT,
+                self.now() - start < 200 * ELECTION_TIMEOUT,
                 "the condition never holds"
             );
             self.step();
         }
-        self.now - start
+        self.now() - start
     }
 
     /// Returns the time and the node of the next step.
     fn next_step(&self) -> (Duration, u64) {
         let steps = self.hosts.iter().map(|(id, host)| {
             let next_input = self.inputs[id].keys().next().map(|(time, _)| *time);
-            let due = next_input.unwrap_or(host.next_tick).min(host.next_tick);
+            let next_message = self.cluster.network().next_arrival(*id);
+            let due = next_input
+                .into_iter()
+                .chain(next_message)
+                .fold(host.next_tick, Duration::min);
             (due.max(host.busy_until), *id)
         });
         steps.min().unwrap()
@@ -340,8 +281,16 @@ impl Timeline {
     /// Lets the next node take its inputs and its tick, and handle its Readies.
     fn step(&mut self) {
         let (time, id) = self.next_step();
-        self.now = self.now.max(time);
-        let now = self.now;
+        let now = self.now().max(time);
+        self.cluster.network().now = now;
+
+        self.cluster.member(id).end_sync();
+        let messages = self.cluster.network().receive(id);
+        if !self.host(id).is_down {
+            messages
+                .into_iter()
+                .for_each(|envelope| self.node(id).step(envelope).unwrap());
+        }
 
         let inputs = self.inputs.get_mut(&id).unwrap();
         let later_inputs = inputs.split_off(&(now, u64::MAX));
@@ -360,50 +309,51 @@ impl Timeline {
         }
 
         if is_tick_due {
-            host.node.tick();
+            self.node(id).tick();
         }
         self.handle_readies(id);
     }
 
     fn take_input(&mut self, id: u64, input: Input) {
         let host = self.hosts.get_mut(&id).unwrap();
+        let node = self.cluster.node(id);
         match input {
-            Input::SyncEnd => host.sync.take().unwrap().finish(host.node.storage()),
             _ if host.is_down => {}
-            Input::Message(envelope) => host.node.step(*envelope).unwrap(),
-            Input::Dead(dead_id) => host.node.report_dead(dead_id),
-            Input::Write if host.keeps_writing => {
-                match host.node.propose(vec![0; host.command_bytes]) {
-                    Ok(request) => drop(host.writes.insert(request)),
-                    Err(error) => {
-                        assert!(matches!(
-                            error.kind(),
-                            ErrorKind::Busy | ErrorKind::NotLeader
-                        ));
-                        self.plan(id, self.now + RETRY_DELAY, Input::Write);
-                    }
+            Input::Dead(dead_id) => node.report_dead(dead_id),
+            Input::Write if host.keeps_writing => match node.propose(vec![0; host.command_bytes]) {
+                Ok(request) => drop(host.writes.insert(request)),
+                Err(error) => {
+                    assert!(matches!(
+                        error.kind(),
+                        ErrorKind::Busy | ErrorKind::NotLeader
+                    ));
+                    self.plan(id, self.now() + RETRY_DELAY, Input::Write);
                 }
-            }
+            },
             Input::Write | Input::Wake => {}
         }
     }
 
     fn handle_readies(&mut self, id: u64) {
+        let start = self.now();
+        let sync_time = self.cluster.member(id).sync_time;
         let host = self.hosts.get_mut(&id).unwrap();
-        let store = host.node.storage().store().clone();
+        let node = self.cluster.node(id);
+        let store = node.storage().store().clone();
         let earlier_syncs = store.stats().syncs;
-        host.applied.set(0);
 
-        let applying_time = || host.apply_time * host.applied.get();
+        let applying_time = Cell::new(Duration::ZERO);
         let clock = || {
             let syncs = (store.stats().syncs - earlier_syncs) as u32;
-            self.now + applying_time() + self.sync_time * syncs
+            start + applying_time.get() + sync_time * syncs
         };
         let mut sent = Vec::new();
         let send = |envelope| sent.push((clock(), envelope));
-        let outcomes = host
-            .node
-            .handle_readies_until(send, || applying_time() >= APPLY_SLICE);
+        let after_command = || {
+            applying_time.update(|time| time + host.apply_time);
+            applying_time.get() >= APPLY_SLICE
+        };
+        let outcomes = node.handle_readies_until(send, after_command);
         let end = clock();
         host.busy_until = end;
 
@@ -422,14 +372,11 @@ impl Timeline {
             next_inputs.push((end + delay, Input::Write));
         }
 
-        if host.node.is_paused() {
+        if node.is_paused() {
             next_inputs.push((end, Input::Wake));
         }
-        if !self.sync_time.is_zero() && host.sync.is_none() {
-            host.sync = RunningSync::begin(&host.node);
-            if host.sync.is_some() {
-                next_inputs.push((end + self.sync_time, Input::SyncEnd));
-            }
+        if !sync_time.is_zero() && self.cluster.member(id).begin_sync(end) {
+            next_inputs.push((end + sync_time, Input::Wake));
         }
 
         for (time, input) in next_inputs {
@@ -469,7 +416,9 @@ impl Timeline {
             None => vec![Duration::ZERO],
         };
         for delay in further_delays {
-            self.plan(to, arrival + delay, Input::Message(envelope.clone().into()));
+            self.cluster
+                .network()
+                .schedule(envelope.sender(), envelope.clone(), arrival + delay);
         }
     }
 }

@@ -17,9 +17,8 @@ use raft_rocks_testkit::until_work_ends;
 
 use crate::common::disks::{leave_free, run_rounds};
 use crate::common::logging::warnings;
-use crate::harness::TICK;
-use crate::harness::group::Group;
 use crate::harness::setup::{KIB, MIB, is_full_size};
+use crate::harness::{Cluster, TICK};
 
 const FAMILY: &str = "map";
 const ROW_BYTES: u64 = KIB;
@@ -63,7 +62,7 @@ fn command_for(numbers: &[u64], random: &mut Rng) -> Vec<u8> {
 }
 
 struct Service {
-    group: Group<Map>,
+    cluster: Cluster<Map>,
     random: Rng,
     last_tick: Instant,
     /// The longest time that a proposal and the calls of all nodes after it have taken.
@@ -72,18 +71,22 @@ struct Service {
 
 impl Service {
     /// Runs the nodes until `condition` holds.
-    fn run_until(&mut self, name: &str, mut condition: impl FnMut(&mut Group<Map>) -> bool) {
+    fn run_until(&mut self, name: &str, mut condition: impl FnMut(&mut Cluster<Map>) -> bool) {
         until_work_ends(name, || {
             let start = Instant::now();
-            let holds = condition(&mut self.group);
-            self.group.settle();
+            let holds = condition(&mut self.cluster);
+            self.cluster.settle();
             if self.last_tick.elapsed() >= TICK {
                 self.last_tick = Instant::now();
-                self.group.tick();
+                self.cluster.skip_tick();
             }
 
             self.longest_round = self.longest_round.max(start.elapsed());
-            assert!(self.group.errors.is_empty(), "{:?}", self.group.errors);
+            assert!(
+                self.cluster.errors().is_empty(),
+                "{:?}",
+                self.cluster.errors()
+            );
             holds.then_some(())
         });
     }
@@ -94,8 +97,8 @@ impl Service {
         let numbers = Vec::from_iter(0..bytes / ROW_BYTES);
         for numbers in numbers.chunks(128) {
             let command = command_for(numbers, &mut self.random);
-            self.run_until("a proposal", |group| {
-                match group.leader().propose(command.clone()) {
+            self.run_until("a proposal", |cluster| {
+                match cluster.leading_node().propose(command.clone()) {
                     Ok(_) => true,
                     Err(error)
                         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Busy) =>
@@ -109,12 +112,12 @@ impl Service {
     }
 
     fn wait_until_applied(&mut self) {
-        self.run_until("all nodes have applied the log", |group| {
-            let last_index = group.leader().status().last_index;
-            group
-                .nodes
-                .values()
-                .all(|node| node.status().applied_index == last_index)
+        self.run_until("all nodes have applied the log", |cluster| {
+            let last_index = cluster.leading_node().status().last_index;
+            cluster
+                .running()
+                .into_iter()
+                .all(|id| cluster.get(id).status().applied_index == last_index)
         });
     }
 }
@@ -128,19 +131,19 @@ fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)
     let new_disk = || Disk::tmpfs(disk_bytes);
     run_rounds("rows", new_disk, |first, seed| {
         let others = Vec::from_iter((2..=voters).map(|_| new_disk().unwrap()));
-        let mut group = Group::new(&[FAMILY]);
-        group.dirs = (1..)
-            .zip([first].into_iter().chain(&others).map(Disk::store))
-            .collect();
-        group.options = StoreOptions::default().with_column_families([FAMILY]);
-        if !is_full_size() {
-            group.options.memtable_bytes = Some(mib(64) as _);
-            group.config.kept_bytes = mib(16);
+        let mut cluster = Cluster::with_families(&[FAMILY]);
+        for (id, disk) in (1..).zip([first].into_iter().chain(&others)) {
+            cluster.member(id).dir = disk.store();
         }
-        group.bootstrap(voters, || Map);
+        cluster.setup.options = StoreOptions::default().with_column_families([FAMILY]);
+        if !is_full_size() {
+            cluster.setup.options.memtable_bytes = Some(mib(64) as _);
+            cluster.setup.config.kept_bytes = mib(16);
+        }
+        cluster.bootstrap_with(voters, || Map);
 
         let mut service = Service {
-            group,
+            cluster,
             random: Rng::with_seed(seed),
             last_tick: Instant::now(),
             longest_round: Duration::ZERO,
@@ -155,21 +158,21 @@ fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
     service.write(state_bytes);
     service.wait_until_applied();
 
-    service.group.nodes.remove(&3);
-    service.group.wait_seconds(17);
+    service.cluster.stop(3);
+    service.cluster.wait_seconds(17);
     service.write(mib(40));
-    service.group.leader().compact_all().unwrap();
-    service.group.restart(3, Map);
+    service.cluster.leading_node().compact_all().unwrap();
+    service.cluster.restart_with(3, Map);
     service.wait_until_applied();
     service.write(mib(40));
     service.wait_until_applied();
 
-    let group = &service.group;
-    assert!(group.rows(3, FAMILY) == group.rows(1, FAMILY));
+    let cluster = &service.cluster;
+    assert!(cluster.rows(3, FAMILY) == cluster.rows(1, FAMILY));
     assert!(
-        (state_bytes..state_bytes / 10 * 11).contains(&group.snapshot_bytes),
+        (state_bytes..state_bytes / 10 * 11).contains(&cluster.snapshot_bytes()),
         "{}",
-        group.snapshot_bytes
+        cluster.snapshot_bytes()
     );
 }
 
@@ -201,7 +204,7 @@ fn node_warns_before_its_state_is_too_large_to_restore() {
         for (state_mib, is_too_large) in [(100, false), (330, true)] {
             let lines = warnings(|| {
                 service.write(mib(state_mib));
-                service.group.wait_seconds(1);
+                service.cluster.wait_seconds(1);
             });
 
             let has_warned = lines
@@ -209,7 +212,7 @@ fn node_warns_before_its_state_is_too_large_to_restore() {
                 .any(|line| line.contains("too large to restore"));
             assert_eq!(has_warned, is_too_large);
             assert_eq!(
-                service.group.node(1).status().is_state_too_large,
+                service.cluster.node(1).status().is_state_too_large,
                 is_too_large
             );
         }
@@ -220,7 +223,7 @@ fn node_warns_before_its_state_is_too_large_to_restore() {
 #[test]
 fn overwrites_of_a_third_of_the_disk_need_no_snapshot_or_handover() {
     on_service(3, |service, _| {
-        let term = service.group.node(1).leading_term();
+        let term = service.cluster.node(1).leading_term();
 
         for _ in 0..3 {
             service.write(mib(300));
@@ -228,8 +231,8 @@ fn overwrites_of_a_third_of_the_disk_need_no_snapshot_or_handover() {
         service.wait_until_applied();
 
         println!("the longest round took {:?}", service.longest_round);
-        assert_eq!(service.group.snapshot_bytes, 0);
-        assert_eq!(service.group.node(1).leading_term(), term);
+        assert_eq!(service.cluster.snapshot_bytes(), 0);
+        assert_eq!(service.cluster.node(1).leading_term(), term);
     });
 }
 
@@ -238,7 +241,7 @@ fn overwrites_of_a_third_of_the_disk_need_no_snapshot_or_handover() {
 fn refused_proposal_takes_one_step_of_compaction() {
     on_service(1, |service, disk| {
         service.write(mib(24));
-        let node = service.group.node(1);
+        let node = service.cluster.node(1);
         let store = node.storage().store().clone();
         let _no_reclaiming = store.pause_reclaiming();
         let entries = node.storage().log_range().count();

@@ -36,7 +36,7 @@ impl Load {
             let numbers = (0..rows).map(|_| random.u64(..self.state_bytes / ROW_BYTES));
             let command = command_for(&Vec::from_iter(numbers), random);
 
-            let leader = service.group.node(1);
+            let leader = service.cluster.node(1);
             let store = leader.storage().store().clone();
 
             let no_reclaiming = pause_between_rounds(&store, command.len() as u64);
@@ -47,7 +47,7 @@ impl Load {
             }
             drop(no_reclaiming);
 
-            service.group.tick();
+            service.cluster.skip_tick();
             settle(&store);
             store.wait_for_reclaiming();
         }
@@ -76,17 +76,16 @@ fn pause_between_rounds(store: &RaftStore, command_bytes: u64) -> impl Sized {
 }
 
 fn add_learner(service: &mut Service, id: u64, mbit: u64) {
-    let group = &mut service.group;
-    group.network.links = Links::of(mib(mbit * MBIT) / MIB);
-    group.distant.push(id);
+    let cluster = &mut service.cluster;
+    cluster.network().links = Links::of(mib(mbit * MBIT) / MIB);
+    cluster.network().distant.push(id);
 
-    let (storage, mut config) = group.open(id);
-    config.in_flight_bytes = mib(8);
-    config.raft.max_size_per_msg = mib(1) / 4;
-    group
-        .nodes
-        .insert(id, DurableNode::join(storage, config, Map).unwrap());
-    group
+    cluster.start_with(id, |storage, mut config| {
+        config.in_flight_bytes = mib(8);
+        config.raft.max_size_per_msg = mib(1) / 4;
+        DurableNode::join(storage, config, Map)
+    });
+    cluster
         .node(1)
         .change_members(&[(AddLearnerNode, id)])
         .unwrap();
@@ -113,9 +112,9 @@ fn slow_learner_is_given_up_before_a_write_is_refused() {
 
         println!("{lines:#?}");
         assert!(count_lines(&lines, "gives up node 2") > 0);
-        assert_eq!(service.group.node(2).status().applied_index, 0);
+        assert_eq!(service.cluster.node(2).status().applied_index, 0);
 
-        service.group.network.links = Links::default();
+        service.cluster.network().links = Links::default();
         service.wait_until_applied();
     });
 }
@@ -125,14 +124,14 @@ fn slow_learner_is_given_up_before_a_write_is_refused() {
 /// that it can.
 fn outrun_learner(service: &mut Service, state_bytes: u64, rounds: u64) -> u64 {
     service.write(state_bytes);
-    service.group.node(1).compact_all().unwrap();
+    service.cluster.node(1).compact_all().unwrap();
     add_learner(service, 2, 1);
-    service.run_until("the transfer", |group| group.snapshot_bytes > 0);
+    service.run_until("the transfer", |cluster| cluster.snapshot_bytes() > 0);
 
-    let needed_index = service.group.node(1).status().last_index + 1;
+    let needed_index = service.cluster.node(1).status().last_index + 1;
     (0..rounds).for_each(|_| service.write(mib(100)));
 
-    let store = service.group.node(1).storage().store().clone();
+    let store = service.cluster.node(1).storage().store().clone();
     store.seal_segment().unwrap();
     store.compact_family(FAMILY).unwrap();
     let reclaim = store.reclaim();
@@ -146,18 +145,18 @@ fn outrun_learner(service: &mut Service, state_bytes: u64, rounds: u64) -> u64 {
 fn slow_learner_is_given_up_unless_a_compaction_of_the_rows_fits_too() {
     on_disks_of(mib(2048), 1, |service, disk| {
         let needed_index = outrun_learner(service, mib(200), 1);
-        let store = service.group.node(1).storage().store().clone();
+        let store = service.cluster.node(1).storage().store().clone();
 
         for (space_mib, is_kept) in [(200, true), (30, false)] {
             leave_space_for_proposals(service, disk, mib(space_mib));
             for _ in 0..2 * ELECTION_TICKS {
-                service.group.tick();
+                service.cluster.skip_tick();
                 settle(&store);
                 store.wait_for_reclaiming();
-                assert!(!service.group.node(1).status().is_disk_full);
+                assert!(!service.cluster.node(1).status().is_disk_full);
             }
 
-            let first_index = service.group.node(1).status().first_index;
+            let first_index = service.cluster.node(1).status().first_index;
             assert_eq!(first_index <= needed_index, is_kept, "{space_mib} MiB");
         }
     });
@@ -168,17 +167,17 @@ fn slow_learner_is_given_up_unless_a_compaction_of_the_rows_fits_too() {
 fn slow_learner_is_given_up_at_once_if_its_entries_exceed_the_state() {
     on_disks_of(mib(2048), 1, |service, disk| {
         let needed_index = outrun_learner(service, mib(100), 3);
-        service.group.wait_seconds(2);
-        assert!(service.group.node(1).status().first_index <= needed_index);
+        service.cluster.wait_seconds(2);
+        assert!(service.cluster.node(1).status().first_index <= needed_index);
 
         leave_space_for_proposals(service, disk, mib(30));
-        let store = service.group.node(1).storage().store().clone();
+        let store = service.cluster.node(1).storage().store().clone();
         let _paused = store.pause_reclaiming();
         for _ in 0..ELECTION_TICKS {
-            service.group.tick();
+            service.cluster.skip_tick();
         }
 
-        assert!(service.group.node(1).status().first_index > needed_index);
+        assert!(service.cluster.node(1).status().first_index > needed_index);
     });
 }
 
@@ -187,13 +186,13 @@ fn slow_learner_is_given_up_at_once_if_its_entries_exceed_the_state() {
 fn stop_third_node(service: &mut Service, state_bytes: u64) -> u64 {
     service.write(state_bytes);
     service.wait_until_applied();
-    let missed_index = service.group.node(3).status().last_index + 1;
+    let missed_index = service.cluster.node(3).status().last_index + 1;
 
-    service.group.nodes.remove(&3);
-    let store = service.group.node(1).storage().store().clone();
+    service.cluster.stop(3);
+    let store = service.cluster.node(1).storage().store().clone();
     settle(&store);
     store.wait_for_reclaiming();
-    service.group.wait_seconds(17);
+    service.cluster.wait_seconds(17);
     missed_index
 }
 
@@ -204,12 +203,12 @@ fn returning_member_gets_entries_that_are_smaller_than_the_rows() {
         stop_third_node(service, mib(100));
         service.write(mib(40));
 
-        service.group.restart(3, Map);
+        service.cluster.restart_with(3, Map);
         service.wait_until_applied();
 
-        let group = &service.group;
-        assert_eq!(group.snapshot_bytes, 0);
-        assert!(group.rows(3, FAMILY) == group.rows(1, FAMILY));
+        let cluster = &service.cluster;
+        assert_eq!(cluster.snapshot_bytes(), 0);
+        assert!(cluster.rows(3, FAMILY) == cluster.rows(1, FAMILY));
     });
 }
 
@@ -226,10 +225,10 @@ fn absent_member_loses_its_entries_before_a_write_is_refused() {
         };
 
         assert_eq!(load.run(service, 3), 0);
-        assert!(service.group.node(1).status().first_index <= missed_index);
+        assert!(service.cluster.node(1).status().first_index <= missed_index);
 
         assert_eq!(load.run(service, 25), 0);
-        assert!(service.group.node(1).status().first_index > missed_index);
+        assert!(service.cluster.node(1).status().first_index > missed_index);
     });
 }
 
@@ -242,9 +241,9 @@ fn absent_member_loses_its_entries_unless_as_much_space_is_left() {
 
         for (space_mib, is_kept) in [(90, true), (30, false)] {
             leave_space_for_proposals(service, disk, mib(space_mib));
-            service.group.wait_seconds(1);
+            service.cluster.wait_seconds(1);
 
-            let status = service.group.node(1).status();
+            let status = service.cluster.node(1).status();
             assert_eq!(status.first_index <= missed_index, is_kept);
             assert!(!status.is_disk_full);
         }
@@ -253,7 +252,7 @@ fn absent_member_loses_its_entries_unless_as_much_space_is_left() {
 
 /// Fills the leader's disk until a proposal of `bytes` just fails to fit.
 fn leave_space_for_proposals(service: &mut Service, disk: &Disk, bytes: u64) {
-    let store = service.group.node(1).storage().store().clone();
+    let store = service.cluster.node(1).storage().store().clone();
     settle(&store);
     store.wait_for_reclaiming();
 
@@ -291,7 +290,7 @@ fn second_learner_waits_if_two_snapshots_do_not_fit() {
         println!("writes were refused in {refusals} ticks");
         assert_eq!(count_lines(&lines, "sends the snapshot"), 2);
         assert!(refusals < TICKS_PER_SECOND);
-        let followers = service.group.node(1).status().followers;
+        let followers = service.cluster.node(1).status().followers;
         assert!(followers.iter().all(|follower| follower.is_caught_up));
     });
 }
@@ -305,10 +304,10 @@ fn stalled_transfer_does_not_hold_up_another() {
     for is_lost in [Envelope::is_snapshot, Envelope::is_chunk] {
         on_service(1, |service, _| {
             service.write(mib(250));
-            settle(service.group.node(1).storage().store());
-            service.group.network.loses = Some(Box::new(move |envelope| {
-                envelope.to() == 2 && is_lost(envelope)
-            }));
+            settle(service.cluster.node(1).storage().store());
+            service
+                .cluster
+                .lose(move |envelope| envelope.to() == 2 && is_lost(envelope));
             let load = Load {
                 state_bytes: mib(250),
                 bytes_per_second: mib(1),
@@ -318,10 +317,10 @@ fn stalled_transfer_does_not_hold_up_another() {
             load.run(service, 2);
             add_learner(service, 3, 1000);
             load.run(service, 15);
-            assert!(service.group.node(3).status().applied_index > 0);
+            assert!(service.cluster.node(3).status().applied_index > 0);
 
-            service.group.network.loses = None;
-            service.group.wait_seconds(20);
+            service.cluster.network().loses = None;
+            service.cluster.wait_seconds(20);
             service.wait_until_applied();
         });
     }
@@ -332,28 +331,27 @@ fn stalled_transfer_does_not_hold_up_another() {
 fn full_leader_keeps_the_entries_that_its_majority_needs() {
     for is_needed in [true, false] {
         on_service(3, |service, disk| {
-            service.group.distant.push(3);
-            service.group.network.loses = Some(Box::new(|envelope| {
-                !envelope.entries().is_empty() || envelope.is_snapshot()
-            }));
-            let needed_index = service.group.node(3).status().last_index + 1;
+            service.cluster.lose(|envelope| {
+                envelope.to() == 3 && (!envelope.entries().is_empty() || envelope.is_snapshot())
+            });
+            let needed_index = service.cluster.node(3).status().last_index + 1;
             service.write(mib(8));
             if is_needed {
-                service.group.nodes.remove(&2);
+                service.cluster.stop(2);
             }
-            service.group.wait_seconds(2);
+            service.cluster.wait_seconds(2);
 
-            let store = service.group.node(1).storage().store().clone();
+            let store = service.cluster.node(1).storage().store().clone();
             leave_free(disk, 2 * MIB);
             until_blocking("a refusal", || {
                 store.check_space(BulkWrite::Entries, 1).err()
             });
             for _ in 0..ELECTION_TICKS - 1 {
-                service.group.tick();
+                service.cluster.skip_tick();
                 store.wait_for_reclaiming();
             }
 
-            let first_index = service.group.node(1).status().first_index;
+            let first_index = service.cluster.node(1).status().first_index;
             assert_eq!(first_index <= needed_index, is_needed);
         });
     }
