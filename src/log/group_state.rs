@@ -144,17 +144,22 @@ impl GroupState {
                     .import
                     .take_if(|import| *import == Import::Missing);
             }
-            // A snapshot that has been stored since has nothing to do with this import.
-            Declaration::ImportBegins(index) | Declaration::ImportEnds(index)
-                if index != self.snapshot_index() => {}
             // An import takes many writes, so the rows are incomplete until it ends.
-            Declaration::ImportBegins(_) => self.safeguards.import = Some(Import::Missing),
+            Declaration::ImportBegins(index) => self.mark_import(index, Some(Import::Missing)),
             Declaration::ImportEnds(index) => {
                 // The rows count as those of the snapshot, so they lack the entries applied since.
                 // A snapshot without data cannot be the source of the import, and proves nothing.
                 let is_behind = index < self.applied && self.has_snapshot_data();
-                self.safeguards.import = is_behind.then_some(Import::Behind);
+                self.mark_import(index, is_behind.then_some(Import::Behind));
             }
+        }
+    }
+
+    /// Records the progress of the import of the snapshot at `index`. A snapshot that has replaced
+    /// that one has nothing to do with this import, and keeps its own mark.
+    fn mark_import(&mut self, index: u64, mark: Option<Import>) {
+        if index == self.snapshot_index() {
+            self.safeguards.import = mark;
         }
     }
 

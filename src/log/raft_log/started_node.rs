@@ -110,19 +110,7 @@ impl RaftLog {
             return Ok(());
         }
 
-        // If the members at `index` were observed, `MemberHistory::check` compares with those. Only
-        // otherwise do the changes have to be read.
-        let passed_changes = self.state(|state| {
-            let changes = &state.unapplied_changes;
-            let is_suspect = state.conf_state.has_same_members(members)
-                && state.member_history.observed_at(index, changes).is_none();
-            let passed = changes.iter().copied().filter(|change| *change <= index);
-            if is_suspect {
-                passed.collect()
-            } else {
-                Vec::new()
-            }
-        });
+        let passed_changes = self.state(|state| possibly_missed_changes(state, index, members));
         let Some(change) = passed_changes.first() else {
             return Ok(());
         };
@@ -142,6 +130,27 @@ impl RaftLog {
         log::warn!("group {}: {reason}", self.group);
         Ok(())
     }
+}
+
+/// Returns the indexes of the changes that a caller may have missed if it passes `members` for
+/// `index`. Only these have to be read.
+fn possibly_missed_changes(state: &GroupState, index: u64, members: &ConfState) -> Vec<u64> {
+    // Other members than the stored ones show that the caller applies the changes.
+    if !state.conf_state.has_same_members(members) {
+        return Vec::new();
+    }
+
+    // If the members at `index` were observed, `MemberHistory::check` compares with those.
+    let changes = &state.unapplied_changes;
+    if state.member_history.observed_at(index, changes).is_some() {
+        return Vec::new();
+    }
+
+    changes
+        .iter()
+        .copied()
+        .filter(|change| *change <= index)
+        .collect()
 }
 
 #[cold]

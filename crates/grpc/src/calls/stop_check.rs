@@ -1,8 +1,8 @@
 //! The check whether the cluster can do without a member.
 //!
 //! The leader's status would not be enough, because a voter that has just died counts as live for
-//! an election timeout. The leader therefore calls the roll: each other voter has to make a
-//! linearizable read, which proves that it runs, reaches the leader and has caught up.
+//! an election timeout. The leader therefore asks each other voter to make a linearizable read,
+//! which proves that this voter runs, reaches the leader and has caught up.
 //!
 //! Invariants:
 //! 1. Only an answer to this check counts, and only from the store that has the voter's Raft id.

@@ -1,8 +1,8 @@
 //! The id of a group's history, by which a start recognises the external data of another group.
 //!
-//! A sole founder, or else a leader that knows no id, draws a random one, and each envelope names
-//! that of its sender. The machine stores it with its index. All members thus accept each other's
-//! data, and groups that were founded alike do not.
+//! The only initial member of a group, or else a leader that knows no id, draws a random one. Each
+//! envelope names the id of its sender, and the machine stores it with its index. All members thus
+//! accept each other's data, but not that of another group with the same name and initial members.
 //!
 //! Two leaders can draw an id each, for example while older builds, which pass none on, are among
 //! the voters. A node therefore keeps and passes on all ids that it has heard, and gives the

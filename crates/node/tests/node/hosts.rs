@@ -45,6 +45,9 @@ fn commands_of_all_groups_share_two_writes_and_one_sync_on_each_host() {
         let after = service.host(number).store().stats();
         assert_eq!(after.batches - before.batches, 2, "writes of host {number}");
         assert_eq!(after.syncs - before.syncs, 1, "syncs of host {number}");
+
+        // Each node writes its entry, and its row with the commit index. The host waits once.
+        assert_eq!(after.writes - before.writes, 2 * GROUPS + 1);
         for group in 0..GROUPS {
             assert_eq!(service.get(number, group, "key"), Some(group.to_string()));
         }
@@ -597,6 +600,23 @@ fn logs_of_all_groups_stay_within_the_budget() {
         (100..=200).contains(&entries.iter().sum::<u64>()),
         "{entries:?}"
     );
+}
+
+#[test]
+fn follower_that_gets_only_messages_compacts_at_its_next_tick() {
+    let mut config = HostConfig::new(CLUSTER);
+    config.node.kept_entries = Some(2);
+    let mut service = Service::with(2, 1, config);
+    let log_of_follower =
+        |service: &Service| service.hosts[&2].get(0).unwrap().storage().log_range();
+    for _ in 0..20 {
+        service.apply(0, "put key value");
+    }
+    assert_eq!(log_of_follower(&service), 2..23);
+
+    service.tick();
+
+    assert_eq!(log_of_follower(&service), 21..23);
 }
 
 #[test]

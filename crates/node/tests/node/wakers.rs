@@ -374,3 +374,18 @@ fn status_shows_the_wait_of_the_oldest_unsynced_write() {
 
     assert_eq!(cluster.node(1).status().write_wait_ticks, 0);
 }
+
+/// Only a machine in the store writes an applied index, which takes the commit index along.
+#[test]
+fn commit_index_is_stored_wherever_the_machine_keeps_its_data() {
+    for place in [Place::Memory, Place::Store, Place::File] {
+        let mut cluster = Cluster::with(3, setup(place));
+
+        cluster.propose(1);
+
+        for id in ALL {
+            let stored = cluster.node(id).storage().hard_state().commit;
+            assert_eq!(stored, FIRST_PROPOSAL_INDEX, "node {id}, {place:?}");
+        }
+    }
+}

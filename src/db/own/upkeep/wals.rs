@@ -54,16 +54,7 @@ impl WalShrinker {
         for _ in 0..WALS_MAX {
             let needs_seal = db.writer.flusher.counts.bytes_since_switch() >= unsealed_limit
                 || (may_retry && files_len(dir, "log")? >= wal_files_limit);
-            if !needs_seal {
-                return Ok(());
-            }
-
-            // The space of the flush is reserved, but another program may have taken it. The flush
-            // goes to the disk of the SST files, so the disk of the WALs needs only a small margin.
-            let flush_fits = free_bytes(dir) >= METADATA_BYTES / 4
-                && free_bytes(subsystems.families.path())
-                    >= subsystems.families.measure_flush() + METADATA_BYTES;
-            if !flush_fits {
+            if !needs_seal || !flush_fits(db) {
                 return Ok(());
             }
             start_new_wal(db)?;
@@ -77,6 +68,15 @@ impl WalShrinker {
         self.sealed_at_bytes = Some(subsystems.wal.written_bytes());
         Ok(())
     }
+}
+
+/// Returns whether the flush after a seal fits. Its space is reserved, but another program may have
+/// taken it.
+fn flush_fits(db: &Own) -> bool {
+    // The flush goes to the disk of the SST files, so the disk of the WALs needs only a small margin.
+    let families = &db.subsystems.families;
+    free_bytes(&db.wal_files.dir) >= METADATA_BYTES / 4
+        && free_bytes(families.path()) >= families.measure_flush() + METADATA_BYTES
 }
 
 /// Seals the newest segment, and starts a new WAL even if the current WAL is empty. RocksDB
