@@ -15,13 +15,20 @@ use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Settings, Setup};
 pub const TICK: Duration = Duration::from_millis(25);
 /// The limit of a message with entries, or with a chunk of a snapshot.
 const MESSAGE_BYTES: u64 = 16 << 10;
+/// The most inputs that a turn takes for one group.
 const INPUTS_PER_READY_MAX: usize = 256;
 
 /// Waits for an input until `deadline`, and returns it with those that are queued behind it.
-pub fn receive_until<T>(queue: &Receiver<T>, deadline: Instant) -> Vec<T> {
+/// Their limit grows with the member's `groups`. A host that blocks for slow syncs would otherwise
+/// take fewer messages than arrive, and never catch up.
+pub fn receive_until<T>(queue: &Receiver<T>, deadline: Instant, groups: u64) -> Vec<T> {
     let timeout = deadline.saturating_duration_since(Instant::now());
     let mut inputs = Vec::from_iter(queue.recv_timeout(timeout));
-    inputs.extend(queue.try_iter().take(INPUTS_PER_READY_MAX));
+    inputs.extend(
+        queue
+            .try_iter()
+            .take(INPUTS_PER_READY_MAX * groups as usize),
+    );
     inputs
 }
 

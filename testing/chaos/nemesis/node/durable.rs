@@ -92,7 +92,7 @@ impl<M: Registers> Server<M> {
     }
 
     fn handle_inputs(&mut self) -> MachineResult<()> {
-        for input in receive_until(&self.inputs, self.next_tick) {
+        for input in receive_until(&self.inputs, self.next_tick, 1) {
             match input {
                 Input::Line(line) => self.handle_line(&line)?,
                 Input::Synced => {}

@@ -108,7 +108,7 @@ impl<M: Registers> HostServer<M> {
 
     fn turn(&mut self) -> MachineResult<()> {
         let mut lines = Vec::new();
-        for input in receive_until(&self.inputs, self.next_tick) {
+        for input in receive_until(&self.inputs, self.next_tick, KEYS) {
             match input {
                 Input::Line(line) => lines.push(line),
                 Input::Synced => {}

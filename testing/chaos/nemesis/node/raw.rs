@@ -74,7 +74,7 @@ impl RawServer {
     }
 
     fn turn(&mut self) -> MachineResult<()> {
-        for input in receive_until(&self.inputs, self.next_tick) {
+        for input in receive_until(&self.inputs, self.next_tick, 1) {
             self.handle_input(input)?;
         }
 
