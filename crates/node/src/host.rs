@@ -30,9 +30,8 @@ use crate::envelope::Envelope;
 use crate::error::Result;
 use crate::machine::{MachineResult, StateMachine};
 use crate::membership::destroyed::Replica;
-use crate::mode::Mode;
+use crate::mode::{Mode, Upkeep};
 use crate::node::DurableNode;
-use crate::ready::Upkeep;
 #[cfg(doc)]
 use crate::{ErrorKind, RowMachine};
 

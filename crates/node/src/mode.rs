@@ -1,4 +1,4 @@
-//! The way in which a node writes: by itself, or together with the other nodes of a host.
+//! The way in which a node works: by itself, or together with the other nodes of a host.
 
 use raft_rocks::Batch;
 
@@ -31,4 +31,14 @@ impl Mode {
         }
         Ok(())
     }
+}
+
+/// The time for the work on snapshots, disk space and compactions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Upkeep {
+    /// The node's only inputs were Raft messages without snapshots, and the ends of its writes. Most
+    /// calls of a host are of this kind, and the memory of each node is then no longer in the CPU's
+    /// cache, so even checks that find nothing to do are costly.
+    AtNextTick,
+    Now,
 }

@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::calls::requests::{Outcome, RequestId};
 use crate::error::{Error, Reason, Result};
 use crate::machine::{StateMachine, panic_text};
+use crate::mode::Upkeep;
 use crate::node::DurableNode;
-use crate::ready::Upkeep;
 
 /// A result of [`Host::handle_readies`](super::Host::handle_readies).
 #[derive(Debug)]
