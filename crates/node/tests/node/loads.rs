@@ -386,8 +386,8 @@ fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
     assert_eq!(cluster.count(3), 400);
 }
 
-/// 64 proposals before one Ready cost two messages to each follower, and three writes on the
-/// leader.
+/// 64 proposals before one Ready cost two messages to each follower, and at most three writes on
+/// the leader.
 #[test]
 fn burst_shares_its_messages_and_writes() {
     let mut cluster = Cluster::new(3, Place::Store);
@@ -408,8 +408,9 @@ fn burst_shares_its_messages_and_writes() {
         [4, 2, 2]
     );
 
-    // The leader writes the entries, the commit index, and the machine's changes.
-    assert_eq!(writes, 3);
+    // The leader writes the entries, the commit index, and the machine's changes. With a waker, the
+    // last two are one write.
+    assert_eq!(writes, if cluster.setup.has_waker { 2 } else { 3 });
 }
 
 /// A leader that calls `handle_readies` between incoming messages and new proposals, as the guide's
