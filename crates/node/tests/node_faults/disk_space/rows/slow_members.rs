@@ -150,12 +150,7 @@ fn slow_learner_is_given_up_unless_a_compaction_of_the_rows_fits_too() {
         for (space_mib, is_kept) in [(200, true), (30, false)] {
             leave_space_for_proposals(service, disk, mib(space_mib));
             for _ in 0..2 * ELECTION_TICKS {
-                // The flush that a tick asks for takes all space for a moment, so hold the reclaimer
-                // back until the same tick has measured the disk.
-                let no_reclaiming = pause_between_rounds(&store, mib(1));
                 service.cluster.skip_tick();
-                drop(no_reclaiming);
-
                 settle(&store);
                 store.wait_for_reclaiming();
                 assert!(!service.cluster.node(1).status().is_disk_full);
