@@ -7,13 +7,12 @@ use std::rc::Rc;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_node::ErrorKind::{Corruption, InvalidInput, NotFound};
-use raft_rocks_node::{
-    Context, DurableNode, MachineResult, NodeConfig, Outcome, Result, RowMachine, stored_node,
-};
+use raft_rocks_node::{DurableNode, NodeConfig, Outcome, Result, stored_node};
 use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::{flip_bit, flushed_table, logging};
 use crate::harness::counters::{FAMILY, Machine, PLACES, Place};
+use crate::harness::own_machines::Rows;
 use crate::harness::setup::CLUSTER;
 use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, Node, assert_refused, force_new_cluster};
 
@@ -386,24 +385,14 @@ fn interrupted_forced_cluster_can_be_repeated() {
 /// A machine passes on the store's refusal, which does not name the command.
 #[test]
 fn refused_call_of_the_store_names_the_index_of_its_command() {
-    struct Misspelled;
-
-    impl RowMachine for Misspelled {
-        type Output = ();
-
-        fn families(&self) -> Vec<&str> {
-            vec![FAMILY]
-        }
-
-        fn apply(&mut self, key: &[u8], context: &mut Context) -> MachineResult<()> {
-            context.get("missing", key)?;
-            Ok(())
-        }
-    }
+    let misspelled = Rows {
+        family: FAMILY,
+        apply: |key, context| Ok(context.get("missing", key).map(drop)?),
+    };
 
     let mut cluster = Cluster::without_nodes(Place::Rows);
     let config = cluster.setup.config.clone();
-    let mut node = DurableNode::bootstrap(cluster.storage(1), config, Misspelled, &[1]).unwrap();
+    let mut node = DurableNode::bootstrap(cluster.storage(1), config, misspelled, &[1]).unwrap();
     node.propose("x").unwrap();
 
     let error = node.handle_readies(drop).unwrap_err();

@@ -1,45 +1,39 @@
 //! Nodes whose callers pause between the commands of a slow machine.
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
-use raft_rocks_node::{Context, ErrorKind, MachineResult, Outcome, RowMachine};
+use raft_rocks_node::{ErrorKind, Outcome};
 
+use crate::harness::own_machines::Rows;
 use crate::harness::{Cluster, ELECTION_TICKS};
 
 const COMMANDS: &str = "commands";
 
 /// Has a row for each command, and fails at one that it has applied before.
-struct Recorder;
-
-impl RowMachine for Recorder {
-    type Output = ();
-
-    fn families(&self) -> Vec<&str> {
-        vec![COMMANDS]
-    }
-
-    fn apply(&mut self, _: &[u8], context: &mut Context) -> MachineResult<()> {
+const RECORDER: Rows = Rows {
+    family: COMMANDS,
+    apply: |_, context| {
         let key = context.index().to_be_bytes();
         assert_eq!(context.get(COMMANDS, key)?, None);
         context.put(COMMANDS, key, []);
         Ok(())
-    }
-}
+    },
+};
 
-fn cluster_of(voters: u64, pausing: &[u64]) -> Cluster<Recorder> {
+fn cluster_of(voters: u64, pausing: &[u64]) -> Cluster<Rows> {
     let mut cluster = Cluster::with_families(&[COMMANDS]);
-    cluster.bootstrap_with(voters, || Recorder);
+    cluster.bootstrap_with(voters, || RECORDER);
     set_pausing(&mut cluster, pausing);
     cluster
 }
 
 /// Lets only these members pause, after each command.
-fn set_pausing(cluster: &mut Cluster<Recorder>, ids: &[u64]) {
+fn set_pausing(cluster: &mut Cluster<Rows>, ids: &[u64]) {
     for (id, member) in &mut cluster.members {
         member.setup.commands_per_call = ids.contains(id).then_some(1);
     }
 }
 
-fn applied_count(cluster: &Cluster<Recorder>, id: u64) -> usize {
+fn applied_count(cluster: &Cluster<Rows>, id: u64) -> usize {
     cluster.rows(id, COMMANDS).len()
 }
 
@@ -62,7 +56,7 @@ fn each_call_applies_one_command_and_a_restart_continues_after_it() {
         cluster.exchange();
     }
 
-    cluster.restart_with(1, Recorder);
+    cluster.restart_with(1, RECORDER);
     cluster.settle();
     assert_eq!(applied_count(&cluster, 1), 5);
     assert!(!cluster.node(1).is_paused());
@@ -90,7 +84,7 @@ fn change_of_the_members_waits_behind_the_commands_of_a_pause() {
 
 /// A follower that is slower than its group would otherwise collect entries without a limit.
 /// Lets the leader apply 15 commands of a MiB.
-fn apply_15_mib(cluster: &mut Cluster<Recorder>) {
+fn apply_15_mib(cluster: &mut Cluster<Rows>) {
     for _ in 0..15 {
         cluster.node(1).propose(vec![1; 1 << 20]).unwrap();
     }
@@ -163,7 +157,7 @@ fn follower_with_a_backlog_votes_after_its_leader_has_fallen_silent() {
 
 /// Lets a fast member propose ten commands whenever the `slow` ones apply one. Returns the most
 /// entries that any of these has left unapplied.
-fn largest_backlog(cluster: &mut Cluster<Recorder>, proposer: u64, slow: &[u64]) -> u64 {
+fn largest_backlog(cluster: &mut Cluster<Rows>, proposer: u64, slow: &[u64]) -> u64 {
     set_pausing(cluster, slow);
     let mut largest = 0;
 

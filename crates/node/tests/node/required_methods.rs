@@ -6,39 +6,17 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks_node::ErrorKind::InvalidInput;
 use raft_rocks_node::{
     Context, DataLocation, DurableNode, MachineResult, MachineTester, NodeConfig, Result,
-    RowMachine, StateMachine,
+    StateMachine,
 };
 
 use crate::harness::counters::{FAMILY, Place};
+use crate::harness::foreign::{IN_MEMORY, Stateless};
+use crate::harness::own_machines::Rows;
 use crate::harness::{Cluster, assert_refused};
 
 const EXTERNAL: DataLocation = DataLocation::External { applied_index: 0 };
 const HAS_DATA: &str = "StateMachine::has_data";
 const HISTORY_ID: &str = "StateMachine::history_id";
-
-/// Keeps both defaults.
-#[derive(Clone)]
-struct Silent(DataLocation);
-
-impl StateMachine for Silent {
-    type Output = ();
-
-    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
-        Ok(())
-    }
-
-    fn location(&self) -> DataLocation {
-        self.0
-    }
-}
 
 /// Forwards each of the two calls, unless it has its own answer.
 #[derive(Clone)]
@@ -105,7 +83,7 @@ fn start_in_each_way<M: StateMachine + Clone>(machine: &M) -> Vec<Result<()>> {
     cluster.storage(4).bootstrap(([4], []), b"").unwrap();
     for id in [5, 6] {
         let config = cluster.member(id).config();
-        let former = Silent(DataLocation::Memory);
+        let former = IN_MEMORY;
         DurableNode::bootstrap(cluster.storage(id), config, former, &[id]).unwrap();
     }
 
@@ -147,17 +125,17 @@ fn assert_each_start_asks_for(machine: &(impl StateMachine + Clone), missing: &[
 
 #[test]
 fn each_start_refuses_a_durable_machine_with_the_defaults() {
-    assert_each_start_asks_for(&Silent(DataLocation::Store), &[HAS_DATA]);
-    assert_each_start_asks_for(&Silent(EXTERNAL), &[HAS_DATA, HISTORY_ID]);
+    assert_each_start_asks_for(&Stateless(DataLocation::Store), &[HAS_DATA]);
+    assert_each_start_asks_for(&Stateless(EXTERNAL), &[HAS_DATA, HISTORY_ID]);
 }
 
 #[test]
 fn each_start_refuses_a_wrapper_that_forwards_a_call_to_its_default() {
-    let mut machine = Wrapper::new(Silent(EXTERNAL));
+    let mut machine = Wrapper::new(Stateless(EXTERNAL));
     machine.answers_history_id = true;
     assert_each_start_asks_for(&machine, &[HAS_DATA]);
 
-    let mut machine = Wrapper::new(Silent(EXTERNAL));
+    let mut machine = Wrapper::new(Stateless(EXTERNAL));
     machine.has_data = Some(|| Ok(false));
     assert_each_start_asks_for(&machine, &[HISTORY_ID]);
 }
@@ -165,7 +143,7 @@ fn each_start_refuses_a_wrapper_that_forwards_a_call_to_its_default() {
 #[test]
 fn each_start_accepts_a_machine_with_the_methods_that_its_location_requires() {
     for location in [DataLocation::Memory, DataLocation::Store, EXTERNAL] {
-        let mut machine = Wrapper::new(Silent(location));
+        let mut machine = Wrapper::new(Stateless(location));
         if location != DataLocation::Memory {
             machine.has_data = Some(|| Ok(false));
         }
@@ -179,7 +157,7 @@ fn each_start_accepts_a_machine_with_the_methods_that_its_location_requires() {
 
 #[test]
 fn failure_of_has_data_stops_only_the_starts_that_need_its_answer() {
-    let mut machine = Wrapper::new(Silent(DataLocation::Store));
+    let mut machine = Wrapper::new(Stateless(DataLocation::Store));
     machine.has_data = Some(|| Err("the data is incomplete".into()));
 
     let results = start_in_each_way(&machine);
@@ -190,36 +168,22 @@ fn failure_of_has_data_stops_only_the_starts_that_need_its_answer() {
 
 #[test]
 fn wrapper_of_a_row_machine_learns_of_its_rows_from_has_data() {
-    struct Rows;
-
-    impl RowMachine for Rows {
-        type Output = ();
-
-        fn families(&self) -> Vec<&str> {
-            vec![FAMILY]
-        }
-
-        fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-            Ok(())
-        }
-    }
-
     let mut cluster = Cluster::without_nodes(Place::Store);
     let storage = cluster.storage(1);
-    DurableNode::check_join(&storage, &Wrapper::new(Rows)).unwrap();
+    DurableNode::check_join(&storage, &Wrapper::new(Rows::idle(FAMILY))).unwrap();
 
     storage.batch().put(FAMILY, "key", "value").write().unwrap();
 
-    let checked = DurableNode::check_join(&storage, &Wrapper::new(Rows));
+    let checked = DurableNode::check_join(&storage, &Wrapper::new(Rows::idle(FAMILY)));
     assert_refused(checked, InvalidInput, "a join would replace");
 }
 
 #[test]
 fn tester_refuses_a_durable_machine_with_the_defaults() {
-    let checked = MachineTester::check(|| Silent(EXTERNAL), &["x"], |_, _| Ok(()));
+    let checked = MachineTester::check(|| Stateless(EXTERNAL), &["x"], |_, _| Ok(()));
     assert_refused(checked, InvalidInput, HISTORY_ID);
 
-    let in_store = || Silent(DataLocation::Store);
+    let in_store = || Stateless(DataLocation::Store);
     let checked = MachineTester::check_with_families(&[FAMILY], in_store, &["x"], |_, _| Ok(()));
     assert_refused(checked, InvalidInput, HAS_DATA);
 }

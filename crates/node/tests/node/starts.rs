@@ -11,7 +11,7 @@ use raft_rocks_testkit::scratch;
 
 use crate::common::sole_voter::start;
 use crate::common::unsynced;
-use crate::harness::foreign::Stateless;
+use crate::harness::foreign::IN_MEMORY;
 use crate::harness::{Cluster, assert_refused};
 
 const FAMILY: &str = "register";
@@ -128,13 +128,13 @@ fn restart_of_10_000_unchanged_groups_takes_no_write_and_no_sync() {
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     for group in GROUPS {
         let storage = store.group(group).unwrap();
-        DurableNode::bootstrap(storage, config(), Stateless, &[1, 2, 3]).unwrap();
+        DurableNode::bootstrap(storage, config(), IN_MEMORY, &[1, 2, 3]).unwrap();
     }
     store.close().unwrap();
 
     let store = RaftStore::open(&dir, Default::default()).unwrap();
     for group in GROUPS {
-        DurableNode::restart(store.group(group).unwrap(), config(), Stateless).unwrap();
+        DurableNode::restart(store.group(group).unwrap(), config(), IN_MEMORY).unwrap();
     }
 
     let stats = store.stats();

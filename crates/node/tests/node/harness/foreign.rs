@@ -3,10 +3,16 @@
 use std::io::{Read, Write};
 
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_node::{Context, DurableNode, ErrorKind, MachineResult, NodeConfig, StateMachine};
+use raft_rocks_node::{
+    Context, DataLocation, DurableNode, ErrorKind, MachineResult, NodeConfig, StateMachine,
+};
 
-/// A machine in memory without a state. It accepts any bytes, so only its node can refuse a store.
-pub struct Stateless;
+/// A machine without a state, which claims this location. It accepts any bytes, so only its node can
+/// refuse a store. It keeps the defaults of `has_data` and `history_id`.
+#[derive(Clone)]
+pub struct Stateless(pub DataLocation);
+
+pub const IN_MEMORY: Stateless = Stateless(DataLocation::Memory);
 
 impl StateMachine for Stateless {
     type Output = ();
@@ -21,6 +27,10 @@ impl StateMachine for Stateless {
 
     fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
         Ok(())
+    }
+
+    fn location(&self) -> DataLocation {
+        self.0
     }
 }
 
@@ -40,7 +50,7 @@ pub fn assert_durable_node_refuses(storage: &RaftMachineStorage, owner: &str) {
         |storage, config, machine| DurableNode::bootstrap(storage, config, machine, &[1]),
     ];
     for start in starts {
-        let Err(error) = start(storage.clone(), NodeConfig::new("test", 1), Stateless) else {
+        let Err(error) = start(storage.clone(), NodeConfig::new("test", 1), IN_MEMORY) else {
             panic!("a node has started on a group of {owner}");
         };
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");

@@ -18,7 +18,7 @@ pub mod link;
 pub mod member;
 pub mod network;
 pub mod obstacle;
-mod own_machines;
+pub mod own_machines;
 pub mod probe;
 mod reclaiming;
 pub mod running;

@@ -2,13 +2,42 @@
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::{RaftMachineStorage, Row};
-use raft_rocks_node::{DurableNode, Error, NodeConfig, Outcome, RequestId, Result, StateMachine};
+use raft_rocks_node::{
+    Context, DurableNode, Error, MachineResult, NodeConfig, Outcome, RequestId, Result,
+    StateMachine,
+};
 use raft_rocks_testkit::small_files;
 
 use super::Cluster;
 use super::counters::Place;
 use super::member::Member;
 use super::setup::Setup;
+
+/// A machine that has its rows in `family`, and passes each command to `apply`.
+pub struct Rows {
+    pub family: &'static str,
+    pub apply: fn(&[u8], &mut Context) -> MachineResult<()>,
+}
+
+impl Rows {
+    /// Returns a machine that writes no rows.
+    pub fn idle(family: &'static str) -> Self {
+        let apply = |_: &[u8], _: &mut Context| Ok(());
+        Rows { family, apply }
+    }
+}
+
+impl raft_rocks_node::RowMachine for Rows {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![self.family]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<()> {
+        (self.apply)(command, context)
+    }
+}
 
 impl<M: StateMachine> Cluster<M> {
     /// Returns a cluster without nodes, whose stores will have these column families.

@@ -13,7 +13,7 @@ use fastrand::Rng;
 use raft_rocks_node::{DurableNode, Envelope, ErrorKind, Outcome, RequestId, Role, Status};
 use raft_rocks_testkit::environment::seed;
 
-use super::foreign::Stateless;
+use super::foreign::{IN_MEMORY, Stateless};
 use super::obstacle::Obstacle;
 use super::{Cluster, ELECTION_TICKS};
 
@@ -75,7 +75,7 @@ impl Timeline {
         let ids = Vec::from_iter(1..=voters);
         let mut cluster = Cluster::with_families(&[]);
         cluster.setup.has_waker = !sync_time.is_zero();
-        cluster.start_voters(voters, || Stateless);
+        cluster.start_voters(voters, || IN_MEMORY);
 
         let mut hosts = BTreeMap::new();
         for &id in &ids {
@@ -183,7 +183,7 @@ impl Timeline {
 
     /// Restarts a node from its store, so that it knows no leader.
     pub fn restart(&mut self, id: u64) {
-        self.cluster.restart_with(id, Stateless);
+        self.cluster.restart_with(id, IN_MEMORY);
         self.host(id).writes.clear();
         self.draw_timeout(id);
     }

@@ -6,7 +6,7 @@ use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_node::ErrorKind::StorageFull;
 use raft_rocks_node::{
     Context, DataLocation, DurableNode, Host, HostConfig, HostEvent, MachineResult, NodeConfig,
-    Outcome, RowMachine, StateMachine,
+    Outcome, StateMachine,
 };
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::{settle, until_blocking};
@@ -14,6 +14,7 @@ use raft_rocks_testkit::{settle, until_blocking};
 use crate::common::disks::run_rounds;
 use crate::common::noise;
 use crate::harness::ELECTION_TICKS;
+use crate::harness::own_machines::Rows;
 use crate::harness::setup::{CLUSTER, KIB, MIB};
 
 const FAMILY: &str = "rows";
@@ -24,20 +25,13 @@ const ROW_BYTES: u64 = 512 * KIB;
 const ROWS: u64 = 192;
 
 /// Each command is the key of a large row.
-struct Rows;
-
-impl RowMachine for Rows {
-    type Output = ();
-
-    fn families(&self) -> Vec<&str> {
-        vec![FAMILY]
-    }
-
-    fn apply(&mut self, key: &[u8], context: &mut Context) -> MachineResult<()> {
+const LARGE_ROWS: Rows = Rows {
+    family: FAMILY,
+    apply: |key, context| {
         context.put(FAMILY, key, noise(ROW_BYTES as usize));
         Ok(())
-    }
-}
+    },
+};
 
 /// The same rows, of a machine that does not declare them. No test needs its snapshots.
 struct OwnKeys;
@@ -46,7 +40,7 @@ impl StateMachine for OwnKeys {
     type Output = ();
 
     fn apply(&mut self, key: &[u8], context: &mut Context) -> MachineResult<()> {
-        RowMachine::apply(&mut Rows, key, context)
+        (LARGE_ROWS.apply)(key, context)
     }
 
     fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
@@ -122,7 +116,7 @@ fn small_states_of_many_groups_are_not_too_large_to_restore() {
 #[test]
 fn only_the_large_group_of_a_host_is_too_large_to_restore() {
     on_store(|store| {
-        let mut host = Host::open(store, HostConfig::new(CLUSTER), |_| Ok(Rows)).unwrap();
+        let mut host = Host::open(store, HostConfig::new(CLUSTER), |_| Ok(LARGE_ROWS)).unwrap();
         host.bootstrap(0..GROUPS, 1, &[1]).unwrap();
         let large_rows = 280;
         let groups = (1..GROUPS)
@@ -146,23 +140,10 @@ fn only_the_large_group_of_a_host_is_too_large_to_restore() {
 /// Each command fits on the disk, and all together do not.
 #[test]
 fn host_refuses_the_commands_of_a_round_before_they_fill_its_disk() {
-    /// Keeps nothing, so that only the logs grow.
-    struct Forgetful;
-
-    impl RowMachine for Forgetful {
-        type Output = ();
-
-        fn families(&self) -> Vec<&str> {
-            vec![FAMILY]
-        }
-
-        fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
-            Ok(())
-        }
-    }
-
     on_store(|store| {
-        let mut host = Host::open(store, HostConfig::new(CLUSTER), |_| Ok(Forgetful)).unwrap();
+        // The machines keep nothing, so only the logs grow.
+        let new_machine = |_| Ok(Rows::idle(FAMILY));
+        let mut host = Host::open(store, HostConfig::new(CLUSTER), new_machine).unwrap();
         host.bootstrap(0..2 * GROUPS, 1, &[1]).unwrap();
         host.handle_readies(drop).unwrap();
 
