@@ -38,7 +38,6 @@ use journal::{Backlog, Journal};
 use queue::{CommitQueue, Limits};
 pub(crate) use request::Caller;
 use request::{OnDone, Request};
-use state::CommitStats;
 use waiters::Size;
 
 /// The queue's means of synchronisation. `tests/group_commit_model` replaces them with those of its
@@ -63,14 +62,14 @@ const WRITE_OVERHEAD_BYTES: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Committed {
     /// The write's number in the order of all writes. The write is durable once
-    /// [`GroupCommit::durable`] reaches this number.
+    /// [`CommitQueue::durable`] reaches this number.
     pub ticket: u64,
     /// Whether this write and every earlier one are durable already.
     pub durable: bool,
 }
 
 /// The journal of the queue: writes to the database and measures how long syncs take.
-struct DatabaseJournal {
+pub(crate) struct DatabaseJournal {
     db: Arc<Db>,
     /// The moving average duration of a sync, in nanoseconds.
     sync_nanos: AtomicU64,
@@ -106,7 +105,7 @@ fn nanos_since(start: Instant) -> u64 {
 }
 
 /// The changes of a queued write.
-struct AdmittedBatch {
+pub(crate) struct AdmittedBatch {
     batch: Arc<EncodedBatch>,
     /// The disk space that is set aside for the batch until it is written.
     disk_bytes: u64,
@@ -211,19 +210,10 @@ impl GroupCommit {
         Ok(commits)
     }
 
-    /// Returns the last ticket that is durable, and with it all earlier ones.
-    pub(crate) fn durable(&self) -> u64 {
-        self.queue.durable()
-    }
-
-    /// Returns the writes that are accepted and not yet acknowledged.
-    pub(crate) fn backlog(&self) -> Backlog {
-        self.queue.backlog()
-    }
-
-    /// Returns the counters since the store was opened.
-    pub(crate) fn stats(&self) -> CommitStats {
-        self.queue.stats()
+    /// Returns the queue, which has the progress of the writes. Only this module can add to it.
+    #[inline]
+    pub(crate) fn queue(&self) -> &CommitQueue<DatabaseJournal> {
+        &self.queue
     }
 
     /// Waits until everything submitted so far is acknowledged, and durable if `sync` requires it.
@@ -272,33 +262,6 @@ impl GroupCommit {
             entries: demand.entries,
             caller,
         })
-    }
-
-    /// Waits until the write of this ticket and all earlier ones are in the WAL, though not
-    /// necessarily synced. Returns false if the store has failed; `on_durable` gets the error.
-    pub(crate) fn wait_written(&self, ticket: u64) -> bool {
-        self.queue.wait_written(ticket)
-    }
-
-    /// Does the same for all writes so far.
-    pub(crate) fn wait_all_written(&self) -> bool {
-        self.queue.wait_all_written()
-    }
-
-    /// Returns the last ticket that is in the WAL, and with it all earlier ones.
-    pub(crate) fn written(&self) -> u64 {
-        self.queue.written()
-    }
-
-    /// Delays each later sync until a caller blocks for it. Only tests use this.
-    pub(crate) fn hold_syncs(&self) {
-        self.queue.hold_syncs();
-    }
-
-    /// Ends the delay of [`hold_syncs`](Self::hold_syncs) for the writes up to `ticket`. Does
-    /// nothing if syncs are not held.
-    pub(crate) fn allow_syncs_through(&self, ticket: u64) {
-        self.queue.allow_syncs_through(ticket);
     }
 
     /// Returns whether a write has to be synced under the store's fsync policy.

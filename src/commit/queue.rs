@@ -53,8 +53,8 @@
 //!    That is not an acknowledgement: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
 //!    write by themselves yield to the committer, which writes the queue at most once before it.
-//! 10. No caller waits for a [deferred](Caller::Defers) request that nobody writes: it becomes due
-//!     with any later request that is not deferred, with a wait for capacity, and at the close.
+//! 10. No caller waits in vain for a [deferred](Caller::Defers) request: it becomes due with any
+//!     later request that is not deferred, with a wait for capacity, and at the close.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl<J: Journal> CommitQueue<J> {
     ///
     /// The caller must hold no lock that another caller needs in order to use its reservation.
     /// Otherwise it could wait for capacity that the other caller can never return.
-    pub(crate) fn reserve(&self, size: Size) -> Result<(), J::Error> {
+    pub(super) fn reserve(&self, size: Size) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         self.check_not_failed(&state)?;
 
@@ -142,14 +142,14 @@ impl<J: Journal> CommitQueue<J> {
     }
 
     /// Gives back reserved capacity that no request will use.
-    pub(crate) fn release(&self, size: Size) {
+    pub(super) fn release(&self, size: Size) {
         self.release_locked(&mut self.state.lock(), size);
     }
 
     /// Writes a request with reserved capacity, waits until it is acknowledged and returns its
     /// ticket. Writes and syncs on the calling thread if the queue is idle, and the sync is to wait
     /// for no other request.
-    pub(crate) fn commit(&self, request: Request<J>) -> Result<u64, J::Error>
+    pub(super) fn commit(&self, request: Request<J>) -> Result<u64, J::Error>
     where
         J::Error: Send + 'static,
     {
@@ -184,7 +184,7 @@ impl<J: Journal> CommitQueue<J> {
     /// # Errors
     /// The journal's refusal, after a failure. `done` is returned uncalled: dropping it may need a
     /// lock that the caller holds.
-    pub(crate) fn enqueue(
+    pub(super) fn enqueue(
         &self,
         request: Request<J>,
         done: OnDone<J::Error>,
@@ -337,7 +337,7 @@ impl<J: Journal> CommitQueue<J> {
     ///
     /// # Errors
     /// The cause of a failure of that last sync.
-    pub(crate) fn run_committer(&self) -> Result<(), J::Error> {
+    pub(super) fn run_committer(&self) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         let mut writes_before_sync = WritesBeforeSync::Any;
 
@@ -613,7 +613,7 @@ fn report_at_first<J: Journal>(requests: &mut VecDeque<Accepted<J>>, cause: J::E
 
 /// # The calls of the store
 impl<J: Journal> CommitQueue<J> {
-    pub(crate) fn new(journal: J, limits: Limits) -> Self {
+    pub(super) fn new(journal: J, limits: Limits) -> Self {
         CommitQueue {
             journal,
             limits,
@@ -683,7 +683,7 @@ impl<J: Journal> CommitQueue<J> {
     }
 
     /// Tells the committer to end. It first completes every accepted request.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         let mut state = self.state.lock();
         if state.phase == Phase::Open {
             state.phase = Phase::Closed;

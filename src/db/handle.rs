@@ -21,6 +21,7 @@ use crate::db::own::{Own, backup, close};
 use crate::db::reclaim::round::{NoEntryFiles, Rounds};
 use crate::db::reclaim::rows::compact_application;
 use crate::db::reclaim::tombstones::TombstoneCosts;
+use crate::db::records::layout::Layout;
 use crate::db::records::view::Records;
 use crate::db::rocks::families::Families;
 use crate::db::space::Space;
@@ -61,20 +62,11 @@ pub(super) enum Kind {
     ReadOnly(Subsystems),
 }
 
-/// Counters since the store was opened.
-pub(crate) struct Counters {
-    /// Syncs of WALs.
-    pub wal_syncs: u64,
-    /// Bytes written to WALs.
-    pub wal_bytes: u64,
-    /// Syncs of the sync marker.
-    pub sync_marker_syncs: u64,
-    /// Segments that were sealed, each with a new WAL.
-    pub segments_sealed: u64,
-    /// SST files whose last live entries were moved to a newer segment.
-    pub segments_moved: u64,
-    /// SST files that were dropped because they had no live entry.
-    pub segments_dropped: u64,
+/// Counts the segments that were sealed, moved and dropped since the open.
+pub(crate) struct SegmentCounts {
+    pub sealed: u64,
+    pub moved: u64,
+    pub dropped: u64,
 }
 
 impl Db {
@@ -136,6 +128,12 @@ impl Db {
             raw,
             layout: &**layout,
         }
+    }
+
+    /// Returns the places, the sizes and the keys of the entries.
+    #[inline]
+    pub(crate) fn layout(&self) -> &dyn Layout {
+        &*self.subsystems().layout
     }
 
     /// Returns the directory, the column families and their sizes.
@@ -206,22 +204,13 @@ impl Db {
             .map_or(Ok(()), corrupt_states::write_states_again)
     }
 
-    pub(crate) fn counters(&self) -> Counters {
-        let Subsystems { wal, flushes, .. } = self.subsystems();
-        let mut counters = Counters {
-            wal_syncs: wal.syncs(),
-            wal_bytes: wal.written_bytes(),
-            sync_marker_syncs: wal.marker_syncs(),
-            segments_sealed: flushes.switches(),
-            segments_moved: 0,
-            segments_dropped: 0,
-        };
-
-        if let Some(own) = self.own() {
-            counters.segments_moved = own.moved_ssts.load(Ordering::Relaxed);
-            counters.segments_dropped = own.dropped_ssts.load(Ordering::Relaxed);
+    pub(crate) fn segment_counts(&self) -> SegmentCounts {
+        let own = self.own();
+        SegmentCounts {
+            sealed: self.subsystems().flushes.switches(),
+            moved: own.map_or(0, |own| own.moved_ssts.load(Ordering::Relaxed)),
+            dropped: own.map_or(0, |own| own.dropped_ssts.load(Ordering::Relaxed)),
         }
-        counters
     }
 }
 

@@ -213,15 +213,15 @@ impl Wal {
         self.faulty_marker.get_or_init(|| marker);
     }
 
-    pub(in crate::db) fn written_bytes(&self) -> u64 {
+    pub(crate) fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    pub(in crate::db) fn syncs(&self) -> u64 {
+    pub(crate) fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 
-    pub(in crate::db) fn marker_syncs(&self) -> u64 {
+    pub(crate) fn marker_syncs(&self) -> u64 {
         self.marker().map_or(0, SyncMarker::syncs)
     }
 

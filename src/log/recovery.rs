@@ -146,8 +146,8 @@ fn skipped_runs(
     let commands = match depth {
         // The SST files have matched their checksums, so it is enough that the segment map lists
         // every entry.
-        Depth::AfterChecksums if db.records().lists_entries(group, log.clone()) => db
-            .records()
+        Depth::AfterChecksums if db.layout().lists_entries(group, log.clone()) => db
+            .layout()
             .verified_commands(group, first_unapplied..log.end),
         Depth::Quick => Vec::new(),
         Depth::Full | Depth::AfterChecksums => return Vec::new(),

@@ -511,7 +511,7 @@ impl ScrubWorker {
     /// Returns `next` if it lies within the horizon, and otherwise the position after that log or
     /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
-        let group = self.db.records().log_growing_at(&next.family, &next.key);
+        let group = self.db.layout().log_growing_at(&next.family, &next.key);
 
         // Keep the horizon until the pass enters another log or family.
         let horizon = match self.horizon.take() {

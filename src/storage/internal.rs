@@ -41,14 +41,14 @@ impl RaftStore {
     /// Delays the syncs of all writes that are submitted from now on, until a blocking call such as
     /// [`sync`](Self::sync) has to wait for them. For tests.
     pub fn hold_syncs(&self) {
-        self.inner.commits.hold_syncs();
+        self.inner.commits.queue().hold_syncs();
     }
 
     /// Lets the first `writes` writes since the open be synced despite
     /// [`hold_syncs`](Self::hold_syncs). [`Stats::writes`](crate::Stats::writes) has the present
     /// count. For tests.
     pub fn allow_syncs_through(&self, writes: u64) {
-        self.inner.commits.allow_syncs_through(writes);
+        self.inner.commits.queue().allow_syncs_through(writes);
     }
 
     /// Returns the memory of the entries that asynchronous reads have loaded, and that no read has

@@ -132,7 +132,7 @@ impl RaftMachineStorage {
         self.store
             .inner
             .db
-            .records()
+            .layout()
             .entry_bytes(self.group_id(), range)
     }
 }

@@ -46,9 +46,11 @@ impl RaftStore {
     /// Returns the state of the write queue and the counters, from memory.
     /// [`disk_usage`](Self::disk_usage) measures the files.
     pub fn stats(&self) -> Stats {
-        let backlog = self.inner.commits.backlog();
-        let commits = self.inner.commits.stats();
-        let counters = self.inner.db.counters();
+        let queue = self.inner.commits.queue();
+        let backlog = queue.backlog();
+        let commits = queue.stats();
+        let wal = self.inner.db.wal();
+        let segments = self.inner.db.segment_counts();
 
         Stats {
             open_groups: self.inner.groups.len(),
@@ -59,12 +61,12 @@ impl RaftStore {
             inline_batches: commits.inline,
             syncs: commits.syncs,
             stalls: commits.stalls,
-            wal_syncs: counters.wal_syncs,
-            wal_bytes: counters.wal_bytes,
-            sync_marker_syncs: counters.sync_marker_syncs,
-            segments_sealed: counters.segments_sealed,
-            segments_moved: counters.segments_moved,
-            segments_dropped: counters.segments_dropped,
+            wal_syncs: wal.syncs(),
+            wal_bytes: wal.written_bytes(),
+            sync_marker_syncs: wal.marker_syncs(),
+            segments_sealed: segments.sealed,
+            segments_moved: segments.moved,
+            segments_dropped: segments.dropped,
         }
     }
 }

@@ -478,7 +478,7 @@ fn put_entries(db: &Db, group: u64, indexes: Range<u64>, record: &[u8]) {
 
 fn delete_entries(db: &Db, group: u64, indexes: Range<u64>) {
     let mut changes = BatchEncoder::default();
-    db.records()
+    db.layout()
         .delete_entries(&mut changes, group, indexes, 0)
         .unwrap();
     db.write(&[changes.finish()]).unwrap();

@@ -54,12 +54,9 @@ impl Records<'_> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => {
                 let one_by_one_max = 1;
-                self.delete_entries(
-                    changes,
-                    group,
-                    index..index.saturating_add(1),
-                    one_by_one_max,
-                )
+                let indexes = index..index.saturating_add(1);
+                self.layout
+                    .delete_entries(changes, group, indexes, one_by_one_max)
             }
             Some(Key::Meta(group, meta)) if meta != Meta::Snapshot => {
                 close_extent(changes, group, meta);
@@ -83,7 +80,8 @@ impl Records<'_> {
                 RoutedRecords::State(..) => self.delete_by_key(changes, &key)?,
                 RoutedRecords::Entries(group, indexes) => {
                     let one_by_one_max = 0;
-                    self.delete_entries(changes, group, indexes, one_by_one_max)?
+                    self.layout
+                        .delete_entries(changes, group, indexes, one_by_one_max)?
                 }
             }
         }

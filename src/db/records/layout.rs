@@ -12,7 +12,8 @@ use crate::format::write_batch::{BatchEncoder, PutKey};
 /// Decides in which column family, and under which key, each state and each entry is stored. All
 /// other records are in the raft family. The `meta` of a method is one of [`Meta::STATES`].
 pub(crate) trait Layout: Send + Sync {
-    /// Returns the encoded key for puts of a group's entries. The caller sets the index.
+    /// Returns the encoded key for puts of a group's entries. The caller sets the index for each
+    /// put, and calls [`BatchEncoder::list_entries`] after the last.
     fn entry_key(&self, group: u64) -> PutKey;
 
     /// Returns the segment number that such keys have now, if they have one.
@@ -21,7 +22,8 @@ pub(crate) trait Layout: Send + Sync {
     /// Returns the encoded key for a put of a state.
     fn state_key(&self, group: u64, meta: Meta) -> PutKey;
 
-    /// Returns whether the writer stores the progress of this group, for which a batch has no puts.
+    /// Returns whether the writer stores the progress of this group. A batch then lists an advance,
+    /// instead of putting the states that change by it.
     fn packs_progress(&self, group: u64) -> bool;
 
     /// Adds the deletion of entries to `changes`. A layout that writes the tombstones at once uses
@@ -72,7 +74,8 @@ pub(crate) trait Layout: Send + Sync {
         visit: &mut Visitor<'_>,
     ) -> Result<ControlFlow<()>>;
 
-    /// Returns the size that these entries have in SST files, or will have after a flush.
+    /// Returns the size that these entries have in SST files, or will have after a flush. This may
+    /// have to read them.
     fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64>;
 
     /// Returns whether all these entries are known to be stored, without reading any.

@@ -75,8 +75,8 @@ impl Records<'_> {
         self.layout.groups()
     }
 
-    /// Returns [`groups`](Self::groups) plus the groups that have lost all their states, but still have other
-    /// records. A corrupt SST file ends the search for such groups without an error.
+    /// Returns [`groups`](Self::groups) plus the groups that have lost all their states, but still
+    /// have other records. A corrupt SST file ends the search for such groups without an error.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = BTreeSet::from_iter(self.groups()?);
         groups.extend(self.layout.groups_outside_raft_family());
@@ -127,27 +127,6 @@ impl Records<'_> {
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         self.layout.scan_stored_entries(group, indexes, &mut visit)
-    }
-
-    /// Returns the size that these entries have in SST files, or will have after a flush. This may
-    /// have to read them.
-    pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        self.layout.entry_bytes(group, indexes)
-    }
-
-    /// Returns whether all these entries are known to be stored, without reading any.
-    pub(crate) fn lists_entries(&self, group: u64, indexes: Range<u64>) -> bool {
-        self.layout.lists_entries(group, indexes)
-    }
-
-    /// See [`Layout::verified_commands`].
-    pub(crate) fn verified_commands(&self, group: u64, indexes: Range<u64>) -> Vec<Range<u64>> {
-        self.layout.verified_commands(group, indexes)
-    }
-
-    /// See [`Layout::log_growing_at`].
-    pub(crate) fn log_growing_at(&self, family: &str, key: &[u8]) -> Option<u64> {
-        self.layout.log_growing_at(family, key)
     }
 }
 
@@ -205,29 +184,11 @@ impl Records<'_> {
         }
     }
 
-    /// Returns whether a write may list a [`StateChange::Advance`] of this group, instead of
-    /// putting the states that change by it.
-    pub(crate) fn packs_progress(&self, group: u64) -> bool {
-        self.layout.packs_progress(group)
-    }
-
-    /// Returns the encoded key for puts of a group's entries. The caller sets the index for each
-    /// put, and calls [`BatchEncoder::list_entries`] after the last.
-    pub(crate) fn entry_key(&self, group: u64) -> PutKey {
-        self.layout.entry_key(group)
-    }
-
-    /// Returns the number of the newest segment, if the keys of entries have one.
-    #[inline]
-    pub(crate) fn latest_segment(&self) -> Option<u64> {
-        self.layout.latest_segment()
-    }
-
-    /// Sets the newest segment in an earlier result of [`entry_key`](Self::entry_key). With an
+    /// Sets the newest segment in an earlier result of [`Layout::entry_key`]. With an
     /// outdated segment, the writer would have to copy the batch to correct its keys.
     #[inline]
     pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
-        if let Some(segment) = self.latest_segment() {
+        if let Some(segment) = self.layout.latest_segment() {
             key.set_segment(group, segment);
         }
     }
@@ -241,20 +202,8 @@ impl Records<'_> {
         first: u64,
         records: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<()> {
-        super::entries::put_entries(changes, self.entry_key(group), group, first, records)
-    }
-
-    /// Adds the deletion of entries to `changes`. More than `one_by_one_max` entries may get a
-    /// range tombstone.
-    pub(crate) fn delete_entries(
-        &self,
-        changes: &mut BatchEncoder,
-        group: u64,
-        indexes: Range<u64>,
-        one_by_one_max: u64,
-    ) -> Result<()> {
-        self.layout
-            .delete_entries(changes, group, indexes, one_by_one_max)
+        let key = self.layout.entry_key(group);
+        super::entries::put_entries(changes, key, group, first, records)
     }
 
     /// Adds the deletion of a key in the raft family to `changes`.

@@ -33,7 +33,7 @@ pub(crate) fn paths_agree(
 
     // The keys differ if another writer has begun a segment between the two encodings, so this
     // compares the bytes that the writer would pass to RocksDB.
-    let segment = db.records().latest_segment();
+    let segment = db.layout().latest_segment();
     let summary = |changes: &EncodedBatch, effect: &Effect| {
         (
             bytes_in_segment(changes, segment),

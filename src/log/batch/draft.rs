@@ -316,7 +316,7 @@ impl<'a> Draft<'a> {
 
         // Validate and encode each entry. `byte_ranges` collects the byte range of each entry's
         // record in the batch, from which the cache later decodes the entry.
-        let mut key = self.db.records().entry_key(self.group);
+        let mut key = self.db.layout().entry_key(self.group);
         let puts_start = self.changes.position();
         let mut byte_ranges = ByteRanges::with_capacity(entries.len());
         let mut last = first.index - 1;
@@ -604,7 +604,7 @@ impl<'a> Draft<'a> {
     /// otherwise as a range.
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
         self.db
-            .records()
+            .layout()
             .delete_entries(self.changes, self.group, indexes, one_by_one_max)
     }
 }

@@ -53,8 +53,8 @@ impl ExtensionKeys {
         };
         ExtensionKeys {
             group,
-            entry: db.records().entry_key(group),
-            states: (!db.records().packs_progress(group)).then(|| Box::new(state_keys())),
+            entry: db.layout().entry_key(group),
+            states: (!db.layout().packs_progress(group)).then(|| Box::new(state_keys())),
         }
     }
 }

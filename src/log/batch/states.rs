@@ -47,7 +47,7 @@ pub(super) fn put_state_records(
     }
 
     match mere_progress(old, next) {
-        Some(progress) if !is_new_group && db.records().packs_progress(group) => {
+        Some(progress) if !is_new_group && db.layout().packs_progress(group) => {
             let change = StateChange::Advance(progress);
             encoder.changes.list_state(group, change);
         }

@@ -240,7 +240,7 @@ impl LockedWrite<'_> {
         Ok(())
     }
 
-    /// Queues a write whose result nobody gets, and publishes its parts in memory.
+    /// Queues a write that has no callback, and publishes its parts in memory.
     ///
     /// # Errors
     /// As [`Reserved::submit`].
@@ -440,7 +440,7 @@ impl<'a> LockedGroup<'a> {
             group: self.log.group,
             changes,
             committed,
-            durable_ticket: self.log.commits.durable(),
+            durable_ticket: self.log.commits.queue().durable(),
         }
     }
 

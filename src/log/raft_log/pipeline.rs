@@ -30,7 +30,7 @@ pub(crate) enum Completion<F = fn(Result<()>)> {
     Callback(F),
     /// Like `Callback`, but the write waits in the queue for later ones.
     Deferred(F),
-    /// Like `Deferred`, but nobody gets the result. A failure poisons the store, which reports it to
+    /// Like `Deferred`, but without a callback. A failure poisons the store, which reports it to
     /// all later calls.
     Detached,
     /// Returns when the write is acknowledged.
@@ -109,7 +109,7 @@ impl<'a> Pipeline<'a> {
         write.unlock();
 
         // Write on this thread if possible. If that fails, the result has the error.
-        let is_in_wal = caller == Caller::Writes && self.commits.wait_written(ticket);
+        let is_in_wal = caller == Caller::Writes && self.commits.queue().wait_written(ticket);
         if is_in_wal && ends_in_wal {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl<'a> Pipeline<'a> {
 
     fn wait_for_result(self, ticket: u64, result: &mpsc::Receiver<Result<()>>) -> Result<()> {
         // This caller blocks, so its sync must run even if a test holds the syncs.
-        self.commits.allow_syncs_through(ticket);
+        self.commits.queue().allow_syncs_through(ticket);
 
         match result.recv() {
             Ok(result) => result,

@@ -21,12 +21,12 @@ impl RaftLog {
 impl RowSource for RaftLog {
     fn write_deferred_rows(&self) -> Result<()> {
         let ticket = self.deferred_rows_ticket.load(Ordering::Acquire);
-        if ticket <= self.commits.written() {
+        if ticket <= self.commits.queue().written() {
             return Ok(());
         }
 
         self.commits.check_thread()?;
-        if !self.commits.wait_written(ticket) {
+        if !self.commits.queue().wait_written(ticket) {
             return Err(self.db.wal().poisoned());
         }
         Ok(())
